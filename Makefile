@@ -193,10 +193,10 @@ format: $(STAMP)  ## format the code and sort its imports
 
 ##@ Simulate
 
-sim: $(STAMP)  ## the cluster simulation: SEEDS=n [FIRST=k], or SEED=k [TRACE=file] [SHRINK=1]; one workload with SWARM=1, FORMATION=1, TRANSACTIONS=1, COMMITS=1, ROUTES=1, QUEUES=1, SUBMITTED=1, MAPS=1, PROGRAMS=1, SEARCHES=1 or SNAPSHOTS=1; PROFILE=churn TURN=lag
+sim: $(STAMP)  ## the cluster simulation: SEEDS=n [FIRST=k], or SEED=k [TRACE=file] [SHRINK=1]; one workload with SWARM=1, FORMATION=1, TRANSACTIONS=1, COMMITS=1, ROUTES=1, QUEUES=1, SUBMITTED=1, GRAPHS=1, MAPS=1, PROGRAMS=1, SEARCHES=1 or SNAPSHOTS=1; PROFILE=churn TURN=lag
 	@$(BIN)/python -m lab.run $(if $(SEED),--seed $(SEED),--seeds $(or $(SEEDS),1000) $(if $(FIRST),--first $(FIRST))) \
 	  $(if $(SWARM),--swarm) $(if $(SHRINK),--shrink) \
-	  $(if $(FORMATION),--formation) $(if $(TRANSACTIONS),--transactions) $(if $(COMMITS),--commits) $(if $(ROUTES),--routes) $(if $(QUEUES),--queues) $(if $(SUBMITTED),--submitted) $(if $(MAPS),--maps) $(if $(PROGRAMS),--programs) $(if $(SEARCHES),--searches) $(if $(SNAPSHOTS),--snapshots) $(if $(PROFILE),--profile $(PROFILE)) $(if $(TURN),--turn $(TURN)) $(if $(TRACE),--trace $(TRACE))
+	  $(if $(FORMATION),--formation) $(if $(TRANSACTIONS),--transactions) $(if $(COMMITS),--commits) $(if $(ROUTES),--routes) $(if $(QUEUES),--queues) $(if $(SUBMITTED),--submitted) $(if $(GRAPHS),--graphs) $(if $(MAPS),--maps) $(if $(PROGRAMS),--programs) $(if $(SEARCHES),--searches) $(if $(SNAPSHOTS),--snapshots) $(if $(PROFILE),--profile $(PROFILE)) $(if $(TURN),--turn $(TURN)) $(if $(TRACE),--trace $(TRACE))
 
 sim-failover: $(STAMP)  ## failed calls and pauses of every kind of call when one simulated node fails: SEED, ROWS="put incr"
 	@$(BIN)/python -m lab.failover $(addprefix --seed ,$(SEED)) $(if $(ROWS),--rows $(ROWS))

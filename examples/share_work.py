@@ -16,8 +16,8 @@ def main() -> None:
     with SyncDHTClient() as client:
         client.connect()  # `agi-dht launch` has set AGI_DHT_CONNECT.
         queue = client.queue("pieces")
-        for piece in range(PIECES):
-            queue.add(str(piece).encode(), key=str(piece))  # Every task adds every job; `key` deduplicates them.
+        pieces = [str(piece) for piece in range(PIECES)]
+        queue.submit_many(map(str.encode, pieces), keys=pieces)  # Every task and every rerun adds only what is missing.
 
         def compute(job: bytes) -> None:
             piece = int(job)

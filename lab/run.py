@@ -7,8 +7,8 @@
     python -m lab.run --swarm --seeds 200         only the swarm, or the workload of another such option
 
 Each seed runs these clusters: the main workload (lab/seed.py), the swarm (lab/swarm/), and from lab/workloads/ a
-bootstrap, transactions, one-round commits, a job queue, submitted jobs, maps, a queue program, searches and
-snapshots.
+bootstrap, transactions, one-round commits, a job queue, submitted jobs, graphs of jobs, maps, a queue program,
+searches and snapshots.
 The exit code is 1 if a seed failed, or if a fault that the run must cover never occurred.
 """
 
@@ -29,6 +29,7 @@ from lab.seed import run_seed
 from lab.swarm.run import run_swarm, shrink
 from lab.workers import in_processes
 from lab.workloads.formation import run_formation
+from lab.workloads.job_graphs import run_graphs
 from lab.workloads.maps import run_maps
 from lab.workloads.one_round import run_commits
 from lab.workloads.queue_programs import run_program
@@ -48,6 +49,7 @@ WORKLOADS: dict[str, tuple[Callable[..., Report], str]] = {
     "routes": (run_routes, "the routes of a write"),
     "queues": (run_queues, "a job queue"),
     "submitted": (run_submitted, "submitted jobs"),
+    "graphs": (run_graphs, "jobs with dependencies"),
     "maps": (run_maps, "busy calls of map"),
     "programs": (run_program, "queue programs beside their specification"),
     "searches": (run_searches, "vector search"),

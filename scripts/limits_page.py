@@ -33,7 +33,7 @@ from agi.core.dht.protocol.formats import vectors
 from agi.core.dht.protocol.registers import consensus as registers
 from agi.core.dht.protocol.registers import locks, queues, slot_table
 from agi.core.dht.protocol.replication import group_commit, merkle
-from agi.core.dht.queues import additions, arguments, records, slots
+from agi.core.dht.queues import additions, arguments, gates, records, slots
 from agi.core.dht.queues import keys as queue_keys
 from agi.core.dht.redis import connection
 from agi.core.dht.redis.commands import keyspace
@@ -137,6 +137,8 @@ A queue can be of any length. Each is coordinated through one key, so use severa
 | Size of a progress report | {size(results.PROGRESS_BYTES_MAX)} as MessagePack | `InvalidValue` |
 | Error of a submitted job | {records.ERROR_BYTES:,} bytes | it is truncated |
 | Record of a failed job, with its traceback | {records.FAILED_RECORD_BYTES:,} bytes | the traceback loses its first lines |
+| Dependencies | {queue.EDGES_MAX:,} for jobs times dependencies in one call, unless there is one dependency. Each takes up to {gates.DEPENDENCY_OVERHEAD} bytes and its queue's name from the size of the job | `InvalidRequest`, `InvalidValue` |
+| Time for which a result is kept for its dependents | {records.HOLD_S / 86400:g} days | it expires after its `result_ttl`, and they fail |
 | Priorities | {", ".join(f"`{name}`" for name in queue_keys.PRIORITIES)} | `InvalidRequest` |
 | `delay` and `result_ttl` | {arguments.DELAY_S_MAX / DAY_S:g} days | `InvalidRequest`; `InvalidTTL` for `result_ttl` |
 | `lease` | {queue.LEASE_S_MIN:g} s to {locks.LEASE_MS_MAX // HOUR_MS} hours | `InvalidTTL` |

@@ -7,10 +7,12 @@ store's own garbage. A test fails for a public call that no function makes.
 from __future__ import annotations
 
 import asyncio
+import random
 from collections.abc import Awaitable, Callable
+from functools import partial
 
 from agi.core.dht import DHTClient
-from agi.core.dht.client import NewItem, Transaction
+from agi.core.dht.client import NewItem, Queue, Transaction
 from agi.core.dht.cognitive import (
     AgentStates,
     MemoryIndex,
@@ -139,6 +141,32 @@ async def submitted_jobs(client: DHTClient, n: int) -> None:
     await queue.handle(handles[0].id).result(WAIT_S)
     await queue.drop_dead()
     await queue.set_limits()
+
+
+@feature
+async def job_graphs(client: DHTClient, n: int) -> None:
+    """A random graph in two queues, with large results, a postponed job and one that fails."""
+    rng = random.Random(n)
+    queues = [client.queue(f"graph-{name}", tries=1) for name in "ab"]
+    postponed = set()
+
+    async def run(queue: Queue, body: bytes) -> bytes:
+        job = queue.current_job()
+        if job.id not in postponed and rng.random() < 0.2:
+            postponed.add(job.id)
+            await job.postpone(0.01)
+        elif body == b"fails":
+            await job.fail("on purpose", retry=False)
+        else:
+            return bytes(len(await job.dependencies()) % 2 * 70_000)
+        return b""
+
+    handles = await queues[0].submit_many([b"", b"fails"], keys=[f"{n}a", f"{n}b"], result_ttl=TTL_S)
+    for _ in range(4):
+        handles.append(await rng.choice(queues).submit(b"", after=rng.sample(handles, 2), result_ttl=TTL_S))
+    await asyncio.gather(*(queue.work(partial(run, queue), idle=0.1) for queue in queues))
+    await queues[0].drop_dead()
+    assert await client.queues("graph-")
 
 
 @feature

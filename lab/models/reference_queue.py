@@ -4,6 +4,7 @@ lab/workloads/queue_programs.py tells it what a program does on a real queue, an
 disagrees.
 
 - A job may start once it is due, unless it is cancelled or running, or the queue is paused or at a limit.
+- A job with dependencies is due once all of them are done, and never if one fails or is cancelled.
 - No job starts while one of a higher priority is waiting, or one of its own priority that was enqueued earlier. A
   delayed job takes its place when a worker next takes a job of its lane.
 - `running` counts the functions that are running. A thread past its time limit counts for the grace period, and a dead
@@ -18,6 +19,7 @@ certainly so, by which it demands a start, and what is possibly so, by which it 
 from __future__ import annotations
 
 import math
+from collections.abc import Collection
 from dataclasses import dataclass, field, replace
 
 SLACK_S = 0.25
@@ -120,8 +122,45 @@ class ReferenceQueue:
         self._interval_s = 0.0
         """The shortest interval that the rate limit has possibly had since the last start."""
         self._overdue_since = math.inf
+        self._blocked: dict[str, set[str]] = {}
+        """The jobs that have unfinished dependencies, with those."""
+        self._acknowledged: set[str] = set()
+        self._done: set[str] = set()
         self._overtaken: list[tuple[Waiting, Waiting, float]] = []
         """Each job that was waiting when one behind it started, with that job and the time."""
+
+    # --- dependencies
+
+    def blocking(self, name: str, lane: str, after: Collection[str], now: float) -> None:
+        self.waiting[name] = Waiting(name, lane, math.inf)
+        self._blocked[name] = set(after) - self._done
+        self._unblock(now)
+
+    def blocked(self, name: str, now: float) -> None:
+        """Notes that the submission of a job with dependencies has returned."""
+        if name not in self._blocked:
+            self._make_ready(name, now)
+        self._acknowledged.add(name)
+
+    def succeeded(self, name: str, now: float) -> None:
+        """Notes that a job's function has returned, so that it is about to be done."""
+        self._done.add(name)
+        for after in self._blocked.values():
+            after.discard(name)
+        self._unblock(now)
+
+    def _unblock(self, now: float) -> None:
+        for name in [name for name, after in self._blocked.items() if not after]:
+            del self._blocked[name]
+            self.waiting[name].earliest = now
+            self.changed_at = now
+            if name in self._acknowledged:
+                self._make_ready(name, now)
+
+    def _make_ready(self, name: str, now: float) -> None:
+        job = self.waiting.get(name)
+        if job is not None:
+            job.ready = job.placed = now + SLACK_S
 
     # --- producers and operators
 

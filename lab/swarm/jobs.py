@@ -12,6 +12,7 @@ from lab.swarm.caller import Caller
 
 PERMITS = 2
 MAPPED = 12
+DAY_S = 86400.0
 
 
 def _queue(caller: Caller) -> Queue:
@@ -106,6 +107,43 @@ async def map_jobs(caller: Caller) -> None:
         await asyncio.gather(worker, return_exceptions=True)
     if not is_right:
         caller.world.find("model", f"a map that ends with {ending} at job {last} has yielded {results}")
+
+
+async def join_jobs(caller: Caller) -> None:
+    """Runs a random graph in a private queue. Each job returns its name and its dependencies' results."""
+    queue = caller.client.queue(caller.fresh(), lease=max(1.0, caller.timeout))
+    rng = caller.rng
+    postponed = set()
+
+    async def run(body: bytes) -> bytes | None:
+        job = queue.current_job()
+        if body == b"1" and body not in postponed:
+            postponed.add(body)
+            await job.postpone(0.01)
+            return None
+        parts = await job.dependencies()
+        for part in parts:
+            if (state := (await part.status()).state) != "done":
+                caller.world.find("model", f"job {job.id} has started, although job {part.id} is {state}")
+        return body + b"".join([await part.result(caller.timeout) for part in parts])
+
+    wanted = [b"0", b"1"]
+    handles = await queue.submit_many(wanted, keys=["0", "1"], result_ttl=DAY_S, timeout=caller.timeout)
+    for body in (b"2", b"3", b"4"):
+        after = rng.sample(range(len(handles)), rng.randint(1, 2))
+        handles.append(await queue.submit(body, after=[handles[each] for each in after], timeout=caller.timeout))
+        wanted.append(body + b"".join(wanted[each] for each in after))
+    worker = asyncio.create_task(queue.work(run, concurrency=2, grace=0.01))
+    try:
+        with contextlib.suppress(errors.JobFailed):  # Faults may use up a job's attempts.
+            if (results := [await handle.result(caller.timeout) for handle in handles]) != wanted:
+                caller.world.find("model", f"a graph of jobs must return {wanted}; got {results}")
+    finally:
+        queue.stop()
+        worker.cancel()
+        await asyncio.gather(worker, return_exceptions=True)
+    if await caller.client.queues(queue.name) == []:
+        caller.world.find("model", f"the queue {queue.name} is not listed")
 
 
 async def configure_queue(caller: Caller) -> None:

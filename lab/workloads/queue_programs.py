@@ -39,7 +39,7 @@ FEATURES = (
     *("add", "priorities", "delays", "cancel", "backlog", "failures", "retry", "schedules"),
     *("running", "rate", "pause", "poll", "block", "time limit", "kill"),
 )
-RARE_FEATURES = ("burst", "many schedules", "sparse", "late limit", "map")
+RARE_FEATURES = ("burst", "many schedules", "sparse", "late limit", "map", "graph")
 """These are chosen less often, because they take longer to simulate or leave few calls."""
 PROGRAM_S = 30.0
 CHECK_S = 0.05
@@ -54,6 +54,8 @@ BACKLOG = 400
 BURST = 300
 SCHEDULES = 100
 MAPPED = 250
+GRAPHS = 3
+GRAPH_JOBS = 12
 MAP_TTL_S = 1234.0
 DRAIN_S = 60.0
 """The `result_ttl` by which the jobs of the final `map` are recognized, and the time for the queue to drain."""
@@ -137,13 +139,15 @@ class QueueProgram:
             for _ in range(read):
                 await anext(results)
         await queue.join(timeout=DRAIN_S)
+        dead = {job.id async for job in queue.dead()}
         await queue.drop_dead()
         await asyncio.sleep(GRACE_S)  # The retry of a cancelled job leaves once it is due.
         mapped = 0
         async for entry in client.iterate_entries("queue:"):
             record = record_of(entry.value) if ":~state:" in entry.key else None
             mapped += record is not None and record.keep_s == MAP_TTL_S
-            if not (entry.expires_ms or entry.key.endswith(":head")):
+            is_dropped_gate = ":job-pending:" in entry.key and entry.key[-32:-8] in dead  # It goes with its record.
+            if not (entry.expires_ms or entry.key.endswith(":head") or is_dropped_gate):
                 self._report.findings.append(Finding("remains", f"{entry.key} is left in the drained queue"))
         if mapped != 6 - read:
             self._report.findings.append(Finding("remains", f"map must leave its {6 - read} unread jobs; got {mapped}"))
@@ -170,6 +174,7 @@ class QueueProgram:
             "backlog": self._cancel_backlog,
             "burst": self._submit_burst,
             "map": self._start_map,
+            "graph": self._submit_graph,
             "schedules": self._schedule,
             "many schedules": self._schedule_many,
             "running": self._set_limits,
@@ -276,6 +281,25 @@ class QueueProgram:
             self.counts["bursts"] += 1
             for names in await all_of(self._send(queue, [PlannedJob(self._lane(), 0)], 0) for _ in range(BURST)):
                 self._follow(*names)
+
+    async def _submit_graph(self, queue: Queue) -> None:
+        """Submits a random graph of brief jobs, some of which fail. Nothing cancels or retries them."""
+        if self.counts["graphs"] >= GRAPHS or "kill" in self._features:  # After a crash, only the poll wakes a job.
+            return
+        self.counts["graphs"] += 1
+        rng = self._rng
+        handles: dict[str, JobHandle] = {}
+        for _ in range(GRAPH_JOBS):
+            name = f"node{next(self._numbers)}"
+            after = rng.sample(sorted(handles), min(len(handles), rng.randint(0, 3)))
+            failures = rng.choice((0, 0, 0, 0, 1, TRIES)) if "failures" in self._features else 0
+            self._jobs[name] = job = PlannedJob(self._lane(), rng.choice((0, 0.05, 0.4)), failures)
+            self._note(f"enqueue {name} in {job.lane}, after {after}")
+            self._reference.blocking(name, job.lane, after, self._sim.now)
+            dependencies = [handles[each] for each in after]
+            handles[name] = await queue.submit(name.encode(), priority=job.lane, after=dependencies)
+            self._reference.blocked(name, self._sim.now)
+        self.counts["acknowledged"] += len(handles)
 
     async def _start_map(self, queue: Queue) -> None:
         if self.counts["maps"] < 3 and not self._unread:
@@ -400,6 +424,8 @@ class QueueProgram:
         is_retried = has_failed and tries + 1 < TRIES
         within_s = within_s + FAILURE_S * has_failed
         self._reference.end(run, self._sim.now, retry_s=2**tries if is_retried else None, may_count_s=within_s)
+        if not has_failed:
+            self._reference.succeeded(run.job.name, self._sim.now)
         if is_retried and job.is_cancelled:
             self._reference.cancelled(run.job.name, self._sim.now)
         elif not is_retried:

@@ -49,7 +49,7 @@ BURSTS_EVERY = 5
 STEPS = ("change", "get", "get_chunk", "put", "delete", "scan", "replace", "remove")
 
 
-class _CrashingStore:
+class CrashingStore:
     """Wraps a queue's store so that its host may crash at any step."""
 
     def __init__(self, store: Any, host: Host, rng: random.Random, run: QueueRun) -> None:
@@ -118,7 +118,7 @@ class QueueRun(ProgramsRun):
         queue = client.queue("jobs", lease=LEASE_S, tries=TRIES)
         for steps in (queue._adding, queue._working):
             assert isinstance(steps, QueueSteps)
-            steps.store = _CrashingStore(steps.store, host, rng, self)
+            steps.store = CrashingStore(steps.store, host, rng, self)
         return queue
 
     async def _produce(self, client: DHTClient, queue: Queue, rng: random.Random) -> None:

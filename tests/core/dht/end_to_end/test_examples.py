@@ -73,6 +73,8 @@ async def test_examples_work_on_a_cluster(tmp_path: Path) -> None:
         assert said.count("has the plan: boil water, take a cup, pour") == 2
 
         assert (await run("examples/model_calls.py", cluster.addresses[0])).endswith("40 answers, 120 tokens\n")
+        resumed = await run("examples/pipeline.py", cluster.addresses[0])
+        assert resumed == "this run did 6 jobs, and the total is 55 words\n"
 
         pytest.importorskip("grpc_tools")
         stubs = [f"--python_out={tmp_path}", f"--grpc_python_out={tmp_path}"]

@@ -148,3 +148,32 @@ def test_refused_batches_and_consumed_results_leave_no_chunks(runner: asyncio.Ru
             assert sum([len(value) async for _, value in client.iterate("")]) < 10_000
 
     runner.run(run())
+
+
+@pytest.mark.parametrize("kind", [MemoryStore, SmallDisk])
+def test_a_graph_of_jobs_drains_a_full_store(runner: asyncio.Runner, kind: type[MemoryStore]) -> None:
+    async def run() -> None:
+        async with small(kind) as (cluster, client):
+            queue = client.queue("jobs")
+            first, bad = await queue.submit_many([b"first", b"bad"])
+            middle = await queue.submit_many([bytes(5000)] * 3, after=[first])
+            last = await queue.submit(b"", after=middle)
+            doomed = await queue.submit(bytes(5000), after=[bad])
+            if kind is SmallDisk:
+                cluster.stores[0].shortage = StorageFull("no room")
+            await fill_with_values(client)
+            with pytest.raises(StorageFull):
+                await queue.submit(b"new", after=[first])
+            postponed = []
+
+            async def do(body: bytes) -> None:
+                if body == b"bad":
+                    await queue.current_job().fail(retry=False)
+                elif not postponed:
+                    postponed.append(await queue.current_job().postpone(1))
+
+            assert await queue.work(do, idle=0) == 5
+            assert [(await each.status()).state for each in (last, doomed)] == ["done", "failed"]
+            assert [key async for key in client.iterate_keys("queue:jobs:job-pending:")] == []
+
+    runner.run(run())

@@ -10,6 +10,7 @@ from mutants_queues import requiring_polls
 
 from agi.core.dht.client.queues import consumer, periodic, view
 from agi.core.dht.client.queues.admission import Admission, _Retry
+from agi.core.dht.client.queues.dependencies import Resolver
 from agi.core.dht.client.queues.follower import JobFollower
 from agi.core.dht.client.queues.map_outcomes import MapOutcomes
 from agi.core.dht.client.queues.upkeep import WorkerMaintenance
@@ -49,6 +50,13 @@ def test_it_does_so_with_a_busy_map(seed):
     assert not report.findings, f"{report}\n{report.plan}"
 
 
+@pytest.mark.parametrize("seed", range(1, 4))
+def test_it_does_so_with_graphs_of_jobs(seed):
+    report = run_program(seed, ["graph", "add", "priorities", "failures", "running"])
+    assert not report.findings, f"{report}\n{report.plan}"
+    assert report.counts["graphs"]
+
+
 async def first_lane(ready, crash_limit):
     return min(ready, key=consumer.rank_of), None
 
@@ -71,6 +79,7 @@ MUTANTS = {
     "ticks-go-singly": ("many schedules", "stalled", periodic, "BATCH_JOBS", 1),
     "map-keeps-results": ("add", "remains", JobRecords, "delete", mock.AsyncMock()),
     "polls-never-end": ("map,failures", "result", MapOutcomes, "_poll", lambda _: asyncio.Event().wait()),
+    "dependents-are-not-woken": ("graph", "stalled", Resolver, "_wake_dependents", mock.AsyncMock()),
     "results-are-polled": ("priorities", "result", JobFollower, "_subscribe", lambda *_: None),
 }
 

@@ -11,6 +11,7 @@ from mutants_queues import PLANTED, requiring_polls, simulated
 from agi.core.dht.client.queues.attempts import Attempt
 from agi.core.dht.client.queues.map_outcomes import MapOutcomes
 from agi.core.dht.queues.submitted import JobRecords
+from lab.workloads.job_graphs import run_graphs
 from lab.workloads.maps import run_maps
 from lab.workloads.queues import run_queues
 from lab.workloads.submitted_jobs import run_submitted
@@ -45,6 +46,15 @@ def test_a_busy_map_keeps_its_guarantees_under_faults() -> None:
     with requiring_polls():
         report = run_maps(1)
     assert not report.findings, str(report)
+
+
+@pytest.mark.heavy
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("seed", [1, 2])
+def test_graphs_of_jobs_keep_their_guarantees_under_faults(seed: int) -> None:
+    report = run_graphs(seed)
+    assert not report.findings, str(report)
+    assert all(report.counts[name] for name in ("done", "inputs read", "deaths after a step")), str(report)
 
 
 def ids_in_any_order(self, first):

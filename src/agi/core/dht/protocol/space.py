@@ -58,10 +58,12 @@ _CHECK_ROOM = pack(CHECK_ROOM)
 _CHECKED_ROOM = 5 * 1024 * 1024
 """That command's demand: a little more than the largest job."""
 
-_QUEUE_KEY = re.compile(rb"queue:[^:]+:(?:~(?:high|normal|low):)?(head\Z|~tickets\Z|~paused\Z|~?[a-z-]+(?=:))")
+_QUEUE_KEY = re.compile(
+    rb"queue:[^:]+:(?:~(?:high|normal|low):)?(head\Z|~tickets\Z|~paused\Z|~poller\Z|~?[a-z-]+(?=:))"
+)
 _COMPLETION_MARK = re.compile(rb"queue:[^:]+:job-done:")
 _WORKER_KEY_KINDS = frozenset(
-    b"worker worker-bell job-done job-failed job-relay job-retry job-spared ~paused ~tickets".split()
+    b"worker worker-bell job-done job-failed job-relay job-retry job-spared ~claim ~paused ~poller ~tickets".split()
 )
 """The kinds of key that are written to take, finish and hold back jobs (queues/keys.py)."""
 _REDIS_PART_PREFIXES = (b"resp:node:", b"resp:piece:")
@@ -147,6 +149,8 @@ def demand_of_change(key: bytes, old: bytes | None, new: bytes | None) -> SpaceD
             return FREES_SPACE
         if kind == b"~state" and old is not None and size <= SMALL_BYTES:
             return FREES_SPACE  # A submitted job starts, ends or is cancelled.
+        if kind == b"~edge":
+            return SpaceDemand(0, size)  # It belongs to a job that was admitted.
         if _moves_jobs(kind, new):
             return SpaceDemand(-1, size)
     elif key.startswith(RECEIPT_PREFIX) and (old is not None or DELETE_RECEIPT_MARK in new):
@@ -190,7 +194,9 @@ def _moves_jobs(kind: bytes, value: bytes) -> bool:
             return is_moved(value) or job_of(value).tries > 0  # A retry, as opposed to a new job with a delay.
         except UNREADABLE:
             return False
-    return kind in (b"job-cancelled", b"job-dead") or (kind == b"piece" and is_moved(value))
+    return kind in (b"job-cancelled", b"job-dead", b"~closed") or (
+        kind in (b"piece", b"job-outbox") and is_moved(value)
+    )
 
 
 def demand_of_transaction(changes: Iterable[tuple[bytes, bytes | None, bytes | None]]) -> SpaceDemand:
