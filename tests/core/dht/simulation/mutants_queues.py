@@ -116,7 +116,7 @@ def stops_in_time(_: int) -> None:
             working = asyncio.create_task(queue.work(function))
             await asyncio.sleep(0.2)
             assert works
-            with mock.patch.object(queue._working.store, "put", lambda *_: asyncio.sleep(60)):
+            with mock.patch.object(queue._working.store, "put", lambda *_, **__: asyncio.sleep(60)):
                 assert await second.queue("jobs", lease=1).take(timeout=10) is not None
                 assert not works, "two workers do one job"
             working.cancel()
@@ -133,7 +133,7 @@ def dies_while_it_fails(_: int) -> None:
             await queue.add(b"job")
             job = await queue.take()
             assert job is not None
-            with mock.patch.object(queue._working.store, "put", lambda *_: asyncio.sleep(60)):
+            with mock.patch.object(queue._working.store, "put", lambda *_, **__: asyncio.sleep(60)):
                 failing = asyncio.create_task(job.fail("why", delay=5))
                 await asyncio.sleep(0.2)
                 failing.cancel()
