@@ -617,7 +617,7 @@ async def test_calls_that_wait_for_one_lane_to_open_time_out_together(cluster: C
     await first.cancel_many(handles)
     queue = (await cluster.client(host="other")).queue("jobs")
 
-    async def unavailable(*_):
+    async def unavailable(*_, **__):
         await asyncio.sleep(TIMEOUT_S)
         raise TimedOut("no quorum")
 

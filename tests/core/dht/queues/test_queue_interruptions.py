@@ -27,10 +27,10 @@ def stall(queue: Queue, step: str) -> tuple[asyncio.Event, asyncio.Event]:
     resume = asyncio.Event()
     run = getattr(queue._working, step)
 
-    async def slow(*arguments: Any) -> Any:
+    async def slow(*arguments: Any, **options: Any) -> Any:
         stalled.set()
         await resume.wait()
-        return await run(*arguments)
+        return await run(*arguments, **options)
 
     setattr(queue._working, step, slow)
     return stalled, resume

@@ -1,4 +1,4 @@
-"""Remembers how many delayed and dead-lettered jobs a queue has, because counting them takes a scan of every node.
+"""Remembers how many delayed, blocked and dead-lettered jobs a queue has, because counting takes a scan of every node.
 
 A job enters or leaves the dead-letter queue only with a change of its lane's head record, and a lane's first delayed
 job sets the due time there. Further delayed jobs leave no trace, so a lane that has any is counted each time.
@@ -12,7 +12,7 @@ import xxhash
 from msgspec.structs import replace
 
 from agi.core.dht.protocol.registers.queues import QueueHead, pack
-from agi.core.dht.queues.admin import count_stored
+from agi.core.dht.queues.admin import blocked_jobs, count_stored
 from agi.core.dht.queues.operations import QueueSteps
 
 RECOUNT_S = 600.0
@@ -40,6 +40,14 @@ class StoredJobCounts:
             known = self._counts[prefix] = _Count(
                 await count_stored(steps, head, prefix), digest, steps.store.boottime()
             )
+        return known.jobs
+
+    async def count_blocked(self, steps: QueueSteps) -> int:
+        """Like `blocked_jobs`, but scans only if the queue had any, or a producer has announced some."""
+        keys = steps.keys
+        known = self._counts.get(keys.gates)
+        if known is None or known.jobs or (await steps.store.get([keys.new_gates]))[keys.new_gates] is not None:
+            known = self._counts[keys.gates] = _Count(await blocked_jobs(steps), 0, steps.store.boottime())
         return known.jobs
 
     def drop_old(self, now: float) -> None:
