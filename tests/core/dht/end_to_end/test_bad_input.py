@@ -260,7 +260,7 @@ GARBAGE = {
 
 
 async def test_garbage_closes_only_its_own_link(tmp_path: Path) -> None:
-    async with node(tmp_path, "--set", "observability.log_format=json") as running:
+    async with node(tmp_path, "--insecure", "--set", "observability.log_format=json") as running:
         await serves(running)
         for sent, _ in GARBAGE.values():
             async with raw(running) as (reader, writer):

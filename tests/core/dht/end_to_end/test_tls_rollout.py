@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import shutil
 import signal
 from pathlib import Path
 
@@ -14,6 +15,7 @@ from waiting import until
 from agi.core.dht.client import DHTClient
 from agi.core.dht.errors import DHTError, IdentityRefused
 from agi.core.dht.local import LocalCluster
+from agi.core.dht.security import personal
 from agi.core.dht.security.authority import authority_for_users, drop_old, rotate
 
 CALLERS = 8
@@ -97,7 +99,8 @@ async def test_tls_is_enabled_and_disabled_without_a_failed_call(tmp_path: Path)
     identity = certificates.folder / "client.pem"
     optional = {"security.certs": str(certificates.folder), "security.mode": "optional"}
     required = {"security.certs": str(certificates.folder)}
-    per_node: dict[int, dict[str, str]] = {}
+    insecure = {"security.mode": "off"}
+    per_node = dict.fromkeys(range(3), insecure)
 
     async def restart_all(settings: dict[str, str], identity: Path | None) -> None:
         cluster.identity = identity
@@ -129,5 +132,20 @@ async def test_tls_is_enabled_and_disabled_without_a_failed_call(tmp_path: Path)
         async with DHTClient() as late:
             await late.connect(cluster.addresses)
             last = _Load(late, "last")
-            await restart_all({}, None)
+            await restart_all(insecure, None)
             await last.stop()
+
+
+@pytest.mark.long
+async def test_a_cluster_moves_to_a_copy_of_the_personal_ca_without_a_failed_call(tmp_path: Path) -> None:
+    per_node: dict[int, dict[str, str]] = {}
+    async with LocalCluster(3, tmp_path, per_node=per_node) as cluster, DHTClient(unix=False) as client:
+        await client.connect(cluster.addresses)
+        load = _Load(client, "k")
+        certs = shutil.copytree(personal.directory(), tmp_path / "certs")
+        for i in range(3):
+            per_node[i] = {"security.certs": str(certs)}
+            assert await cluster.stop_node(i) == 0
+            await cluster.start_node(i)
+            await cluster.wait_ready()
+        await load.stop()
