@@ -315,7 +315,8 @@ def test_a_launch_without_a_program_reports_a_warning(helpers: Any, tmp_path: Pa
     with start(helpers, tmp_path, "--open") as launched:
         assert launched.stdout is not None
         assert launched.stderr is not None
-        assert launched.stdout.readline().startswith("export")
+        for name in ("AGI_DHT_CONNECT", "AGI_DHT_OPEN_NODES"):
+            assert launched.stdout.readline().startswith(f"export {name}=")
         assert "serves" in launched.stderr.readline()
         launched.send_signal(signal.SIGUSR1)
         try:
