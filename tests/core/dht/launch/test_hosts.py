@@ -5,15 +5,18 @@ from __future__ import annotations
 import itertools
 import socket
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
+from agi.core.dht.config import load_config
 from agi.core.dht.errors import ConfigError, ConnectFailed
 from agi.core.dht.launch import interfaces, member
 from agi.core.dht.launch.host_lists import hosts_named
 from agi.core.dht.launch.hosts import LaunchPlan, find_places, on_hosts
 from agi.core.dht.launch.messages import LaunchCommand, MemberPlace, Members, Seat
 from agi.core.dht.launch.nodes import LaunchedNodes
+from agi.core.dht.membership.hello import wait_for_former_peers_s
 from agi.core.dht.runtime import memory_limit
 
 PLACES = [
@@ -164,6 +167,19 @@ def test_node_is_given_its_peers_and_its_host_as_rack() -> None:
     assert words[words.index("--path") + 1] == "/data/dht-2"
     assert {"node.rack=n2.site", "storage.lock_wait_ms=7"} <= settings(words)
     assert "--peers" not in member.arguments(LaunchCommand(), PLACES[0], Members("job-7", PLACES[:1]))
+
+
+@pytest.mark.parametrize("count", [1, 3])
+def test_a_launched_node_does_not_wait_for_former_peers(count: int) -> None:
+    words = member.arguments(LaunchCommand(), PLACES[0], Members("job-7", PLACES[:count]))
+    given = [*itertools.pairwise(words)]
+    settings = dict(f"dht.{value}".split("=") for option, value in given if option == "--set")
+    settings |= {
+        "dht.network.port": dict(given)["--port"],
+        "dht.cluster.bootstrap_nodes": dict(given).get("--peers", ""),
+    }
+    node = SimpleNamespace(config=load_config(None, {}, settings), address=PLACES[0].address, topology=None)
+    assert wait_for_former_peers_s(node) == 0
 
 
 def test_nodes_of_one_host_share_its_memory(monkeypatch: pytest.MonkeyPatch) -> None:
