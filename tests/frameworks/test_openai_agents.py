@@ -8,13 +8,13 @@ from types import SimpleNamespace
 from unittest import mock
 
 import pytest
-from agents import Agent, Runner, SQLiteSession, function_tool, set_tracing_disabled
+from agents import Agent, Runner, RunState, SQLiteSession, function_tool, set_tracing_disabled
 from agents.extensions.memory import EncryptedSession
 from agents.memory import OpenAIResponsesCompactionSession, Session
 from agents.testing import ScriptedModel, assistant_message, function_call
 from cryptography.fernet import InvalidToken
 
-from agi.core.dht import InvalidRequest, VersionConflict
+from agi.core.dht import InvalidRequest
 from agi.core.dht.integrations.openai_agents import DHTSession
 
 HISTORY = [{"role": ("user", "assistant")[number % 2], "content": f"message {number}"} for number in range(30)]
@@ -129,8 +129,7 @@ async def test_compaction_ends_as_with_the_sqlite_session(client, prefix, limit,
         return await plain.get_items(1000), len(await session.get_items(1000))
 
     ours = DHTSession(client, "ada", prefix=prefix, session_settings={"limit": limit})
-    if (how, encryption) != ("manual", "inner"):
-        ours.clear_session = None  # A kill after it would leave nothing.
+    ours.clear_session = None  # A kill after it would leave nothing.
     theirs = SQLiteSession("ada", session_settings={"limit": limit})
     items, stored = await outcome(ours)
     assert (items, stored) == await outcome(theirs)
@@ -138,14 +137,47 @@ async def test_compaction_ends_as_with_the_sqlite_session(client, prefix, limit,
     theirs.close()
 
 
-async def test_a_manual_compaction_keeps_what_another_writer_does(client, prefix) -> None:
+@pytest.mark.parametrize("encryption", ["none", "outer", "inner"])
+@pytest.mark.parametrize("change", ["add", "pop"])
+async def test_a_manual_compaction_keeps_what_another_writer_does(client, prefix, encryption, change) -> None:
     session, other = (DHTSession(client, "ada", prefix=prefix) for _ in range(2))
-    await session.add_items(HISTORY)
-    await compacting(session, lambda: other.add_items([OTHER])).run_compaction({"force": True})
-    assert await other.get_items() == [SUMMARY, OTHER]
-    with pytest.raises(VersionConflict, match="nothing was written"):
-        await compacting(session, other.pop_item).run_compaction({"force": True})
-    assert await other.get_items() == [SUMMARY]
+    if encryption != "none":
+        other = encrypted(other)
+    await other.add_items(HISTORY)
+    meanwhile = partial(other.add_items, [OTHER]) if change == "add" else other.pop_item
+    wrapper = compacting(encrypted(session) if encryption == "inner" else session, meanwhile)
+    await (encrypted(wrapper) if encryption == "outer" else wrapper).run_compaction({"force": True})
+    assert await other.get_items() == ([*HISTORY, OTHER] if change == "add" else HISTORY[:-1])
+
+
+@pytest.mark.parametrize("encryption", ["none", "outer", "inner"])
+@pytest.mark.parametrize("approval", ["none", "in memory", "stored"])
+async def test_runs_with_tools_compact_as_with_the_sqlite_session(client, prefix, encryption, approval) -> None:
+    @function_tool(needs_approval=approval != "none")
+    def weather() -> str:
+        return "sunny"
+
+    async def outcome(session):
+        wrapper = compacting(encrypted(session) if encryption == "inner" else session)
+        wrapper = encrypted(wrapper) if encryption == "outer" else wrapper
+        for number in range(2):
+            await wrapper.add_items([OTHER])
+            model = ScriptedModel([[function_call("weather", {}, call_id=str(number))], [assistant_message("Sunny.")]])
+            agent = Agent("guide", model=model, tools=[weather])
+            state = (await Runner.run(agent, "How is Rome?", session=wrapper)).to_state()
+            if approval == "stored":
+                state = await RunState.from_json(agent, state.to_json())
+            for request in state.get_interruptions():
+                state.approve(request)
+                await Runner.run(agent, state, session=wrapper)
+        return await wrapper.get_items()
+
+    set_tracing_disabled(True)
+    theirs = SQLiteSession("ada")
+    items = await outcome(DHTSession(client, "ada", prefix=prefix))
+    assert items == await outcome(theirs)
+    assert approval != "none" or items == [SUMMARY]
+    theirs.close()
 
 
 async def test_compaction_does_not_bypass_a_subclass(client, prefix) -> None:

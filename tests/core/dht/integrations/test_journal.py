@@ -298,16 +298,14 @@ async def test_replacements_match_a_list_model_and_leave_no_chunks(tiny: None, s
             await append(rng.choice((1, 12)))
             tail = await held.tail(rng.randint(1, len(model) + 1))
             assert tail.records == model[tail.start :]
-            end = len(model)
             if rng.random() < 0.2:
                 assert await held.pop() == model.pop()
             await append(rng.choice((0, 0, 3)))
-            if_last = rng.random() < 0.5
-            is_valid = model[tail.start : None if if_last else end] == tail.records
+            is_valid = model[tail.start :] == tail.records
             new = some(0)
-            assert await held.replace(tail, new, if_last=if_last) == is_valid
+            assert await held.replace(tail, new) == is_valid
             if is_valid:
-                model[tail.start : end] = new
+                model[tail.start :] = new
             assert await held.newest() == model
         await held.clear()
         assert await client.scan() == []
@@ -324,7 +322,7 @@ async def test_replacements_beside_writers_lose_no_record(tiny: None) -> None:
             for number in range(20):
                 await journals[name].append([b"%d:%02d," % (name, number)])
                 tail = await journals[name].tail(3)
-                was_replaced = await journals[name].replace(tail, [b"".join(tail.records)], if_last=bool(number % 2))
+                was_replaced = await journals[name].replace(tail, [b"".join(tail.records)])
                 replaced += was_replaced
 
         await asyncio.gather(*map(write, range(3)))

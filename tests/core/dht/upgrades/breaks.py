@@ -53,6 +53,7 @@ BREAKS = (
     Break("A torchrun job with several hosts needs an `--rdzv-id`"),
     Break("Values that would change raise an error."),
     Break("Reading a job's result raises `InvalidValue`"),
+    Break("`DHTSession` needs `openai-agents` 0.30."),
     Break("An append takes at most 10,000 turns."),
     Break("`take` raises `TimedOut` in an outage"),
     Break("`add` raises `OutcomeUnknown` sooner"),

@@ -165,24 +165,22 @@ class Journal:
                 return None
         return last[::-1]
 
-    async def replace(self, old: Tail, records: Sequence[bytes], *, if_last: bool) -> bool:
-        """Atomically replaces records that were read earlier, and keeps those that were appended since. Returns False,
-        and changes nothing, if they are no longer in their place or, with `if_last`, no longer the newest."""
+    async def replace(self, old: Tail, records: Sequence[bytes]) -> bool:
+        """Atomically replaces records that were read earlier. Returns False, and changes nothing, if they are no longer
+        the journal's tail."""
         retries = _Retries(self._key)
         while True:
             head = opened(await self._dht.get(self._key))
-            appended = _count(head.runs) - old.start - len(old.records)
-            if appended < 0 or (appended and if_last):
+            if _count(head.runs) != old.start + len(old.records):
                 return False
             cut = await self._cut(head.runs, old.start)
             if cut is None:
                 retries.missed(head.runs)
                 continue
-            if cut.records[: len(old.records)] != old.records:
+            if cut.records != old.records:
                 return False
-            after = [*records, *cut.records[len(old.records) :]]
-            new = await self._new_runs(after) if after else []
-            if await self._replace(head, [slice(0, len(head.runs))], [cut.kept + new], if_last=if_last):
+            new = await self._new_runs(records) if records else []
+            if await self._replace(head, [slice(0, len(head.runs))], [cut.kept + new], if_last=True):
                 await self._delete(cut.unused)
                 return True
             await self._delete(new)

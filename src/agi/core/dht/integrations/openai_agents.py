@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
+import dataclasses
 import json
 from collections.abc import Awaitable, Callable
-from contextvars import ContextVar
 from datetime import timedelta
 from itertools import takewhile
 from typing import Any, TypeVar
 
 from agi.core.dht.client import DHTClient, SyncDHTClient
-from agi.core.dht.errors import InvalidRequest, VersionConflict
+from agi.core.dht.errors import InvalidRequest
 from agi.core.dht.integrations.cache_base import KeepsValues
 from agi.core.dht.integrations.frameworks import needs
 from agi.core.dht.integrations.journal import Journal, Tail
@@ -25,14 +25,17 @@ with needs("openai-agents"):
         coerce_session_settings,
         resolve_session_limit,
     )
+    from agents.memory import session as sdk_session
 
 __all__ = ["DHTSession"]
 
 
 T = TypeVar("T")
 
-_summarized: ContextVar[tuple[DHTSession, Tail] | None] = ContextVar("the history being compacted", default=None)
-"""What this task's manual compaction has read, which the SDK does not pass along with the summary."""
+_ONLY_BRANCH = ("main",)
+_TAIL_ID = 1
+"""The SDK tells the branches of a history apart by their last rows. A session has only one branch, and a compaction
+compares the items themselves, so the id is constant."""
 
 
 class DHTSession(KeepsValues, SessionABC):
@@ -74,6 +77,8 @@ class DHTSession(KeepsValues, SessionABC):
         # off. The hook is private to the SDK, so a later version may lack it.
         if (window := getattr(self, "_take_history_window", lambda: None)()) is not None:
             window.limit = limit
+        if self._compaction_scope and (tail := sdk_session._compaction_tail.get()) is not None:
+            tail.row_id = _TAIL_ID
         return _items((await self._tail(limit)).records)
 
     _windowed_get_items = get_items
@@ -100,13 +105,17 @@ class DHTSession(KeepsValues, SessionABC):
         record = await self._write(lambda journal: journal.pop(lambda record: validate(json.loads(record))))
         return None if record is None else json.loads(record)
 
+    @property
+    def _compaction_scope(self) -> tuple[str] | None:
+        """Makes manual compactions use a snapshot too. Otherwise they overwrite what others have added meanwhile and,
+        behind `EncryptedSession`, clear the session before they add the summary."""
+        return _ONLY_BRANCH if hasattr(sdk_session, "_compaction_tail") and not self._is_customized else None
+
     async def _get_compaction_snapshot(
         self, limit: int, *, prune_prefix: Callable[[TResponseInputItem], bool] | None = None
     ) -> Any:
-        """Returns the newest items for an automatic compaction, with a function that replaces a suffix of them unless
-        the history has changed. That also deletes the oldest items for as long as `prune_prefix` holds."""
-        from agents.memory.session import _CompactionSnapshot  # Only a version that calls this hook need have it.
-
+        """Returns the newest items for a compaction, with a function that replaces a suffix of them unless the history
+        has changed. That also deletes the oldest items for as long as `prune_prefix` holds."""
         if self._is_customized:
             return None
         tail = await self._tail(limit)
@@ -114,41 +123,15 @@ class DHTSession(KeepsValues, SessionABC):
         async def replace_suffix(start: int, summary: list[TResponseInputItem]) -> bool:
             old = tail.since(start)
             new = _records(summary)
-            if not old.records:
-                return False
             if prune_prefix is not None and old.start:
                 older = (await self._tail(None)).records[: old.start]
                 if expired := len([*takewhile(prune_prefix, map(json.loads, older))]):
                     old = Tail(0, older + old.records)
                     new = older[expired:] + new
-            return await self._write(lambda journal: journal.replace(old, new, if_last=True))
+            return await self._write(lambda journal: journal.replace(old, new))
 
-        return _CompactionSnapshot(_items(tail.records), not tail.start, replace_suffix)
-
-    async def _read_compaction_items(self, limit: int | None) -> tuple[list[TResponseInputItem], bool]:
-        """Returns the newest items, and whether they are all. A manual compaction passes a limit just before it
-        requests the summary."""
-        _summarized.set(None)
-        if limit is None or self._is_customized:
-            items = await self.get_items(limit)
-            return items, limit is not None and len(items) < limit
-        tail = await self._tail(limit)
-        _summarized.set((self, tail))
-        return _items(tail.records), not tail.start
-
-    async def _atomic_replace_items(self, items: list[TResponseInputItem]) -> bool:
-        """Stores the summary of a manual compaction, before any items that were added meanwhile. Returning
-        False would make the SDK clear the session, so a conflict raises VersionConflict."""
-        if self._is_customized:
-            return False
-        summarized = _summarized.get()
-        old = summarized[1] if summarized and summarized[0] is self else await self._tail(None)
-        new = _records(items)
-        if not await self._write(lambda journal: journal.replace(old, new, if_last=False)):
-            raise VersionConflict(
-                "another writer removed or compacted items during the compaction; nothing was written"
-            )
-        return True
+        snapshot = sdk_session._CompactionSnapshot(_items(tail.records), not tail.start, replace_suffix)
+        return dataclasses.replace(snapshot, tail_id=_TAIL_ID) if self._compaction_scope else snapshot
 
     @property
     def _is_customized(self) -> bool:
