@@ -178,3 +178,18 @@ async def test_bad_requests_are_refused_before_anything_is_written() -> None:
         ):
             assert (await failure(call))[1].code == InvalidRequest.code
         assert not (await served.get("c:good")).found
+
+
+@pytest.mark.parametrize("idempotency_key", ["", "once"])
+async def test_a_stored_oversized_item_is_listed_and_deleted(idempotency_key: str) -> None:
+    async with Cluster(1) as cluster, serving(cluster.node(0)) as served:
+        client = await cluster.client(timeout=30)
+        notes = await client.collection("notes:", dims=1)
+        with mock.patch("agi.core.dht.protocol.formats.vectors.INDEXED_BYTES_MAX", 10 << 20):
+            oversized = notes.packed([1], fields={"text": "x" * (9 << 20), "user": "ann"})
+        await client.put("notes:old", oversized)
+        (item,) = (await served.stub.ListItems(pb.ListItemsRequest(collection="notes:"))).items
+        assert (item.key, item.large) == ("old", True)
+        delete = pb.DeleteItemsRequest(collection="notes:", where='{"user": "ann"}', idempotency_key=idempotency_key)
+        assert (await served.stub.DeleteItems(delete)).deleted == 1
+        assert not await client.exists("notes:old")
