@@ -33,7 +33,7 @@ from agi.core.dht.protocol.formats import vectors
 from agi.core.dht.protocol.registers import consensus as registers
 from agi.core.dht.protocol.registers import locks, queues, slot_table
 from agi.core.dht.protocol.replication import group_commit, merkle
-from agi.core.dht.queues import additions, arguments, gates, records, slots
+from agi.core.dht.queues import additions, arguments, cancelled, entries, gates, records, slots
 from agi.core.dht.queues import keys as queue_keys
 from agi.core.dht.redis import connection
 from agi.core.dht.redis.commands import keyspace
@@ -149,6 +149,7 @@ A queue can be of any length. Each is coordinated through one key, so use severa
 | Size of a schedule's job | {size(periodic.PERIODIC_BODY_BYTES_MAX)}. **In practice** three of that size may be due together; 30 take 25 s | `InvalidRequest` |
 | Interval of a schedule | {periodic.INTERVAL_S_MIN:g} s to {arguments.DELAY_S_MAX / DAY_S:g} days | `InvalidRequest` |
 | Length of a queue's name, percent-encoded | {queue_keys.NAME_BYTES_MAX} bytes | `InvalidKey` from `add` |
+| Jobs that `status` checks for cancellation | the first {cancelled.CHECKED_JOBS} waiting and delayed ones of each priority, and at most {size(entries.READ_BYTES)} of waiting ones | the others count as `unchecked` |
 | Jobs in flight per queue | {queues.IN_FLIGHT_MAX:,} | the others wait |
 | Additions in flight per queue and client | {slots.SLOTS_MAX} | the others wait; `Overloaded` at their timeout |
 | Transactions whose jobs a client is moving into queues | {worker.CONCURRENT_RELAYS} | further calls commit, and then wait within their timeout |

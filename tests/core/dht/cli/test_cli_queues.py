@@ -180,6 +180,21 @@ def test_a_failed_atomic_load_leaves_no_chunks(dht: Any, cluster: Any) -> None:
         client.delete_prefix("queue:failed:")
 
 
+def test_a_pipe_gets_whole_dead_letters_and_a_terminal_marks_a_cut(
+    dht: Any, cluster: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with SyncDHTClient.open(cluster.connect) as client:
+        queue = client.queue("long", tries=1)
+        queue.add(b"x" * 500)
+        job = queue.take()
+        assert job is not None
+        job.fail("too long")
+        assert dht("queue", "long", "--dead").text.split("\t")[1] == "x" * 500
+        monkeypatch.setattr("sys.stdout.isatty", lambda: True)
+        assert dht("queue", "long", "--dead").text.split("\t")[1] == "x" * 80 + "…"
+        queue.delete()
+
+
 def test_queue_command_adds_jobs_and_shows_their_states(dht: Any, cluster: Any, tmp_path: Path) -> None:
     names = tmp_path / "names"
     names.write_bytes(b"a.png\nb.png\n\n")
@@ -195,9 +210,10 @@ def test_queue_command_adds_jobs_and_shows_their_states(dht: Any, cluster: Any, 
         lines = dht("queue", "cli").text.splitlines()
         assert lines[0].startswith("1 job waiting, the next one for ")
         assert "0 delayed, 1 dead, 0 done" in lines[0]
-        assert "has been running a job for 0 s" in lines[1]
+        assert lines[1].endswith(f" has been running job {running.id} for 0 s: b.png")
         shown = msgspec.json.decode(dht("queue", "cli", "--json").text)
         assert shown["waiting"] == shown["dead"] == len(shown["running"]) == 1
+        assert shown["running"][0]["id"] == running.id
         running.done()
     listed = dht("queue", "cli", "--dead").text
     assert listed.split("\t")[1:] == ["a.png", "after 1 attempt: no such file\n"]

@@ -270,6 +270,35 @@ async def test_a_button_cancels_a_job(tmp_path: Path) -> None:
 @pytest.mark.long
 @pytest.mark.skipif(BROWSER is None, reason="there is no Chromium")
 @pytest.mark.timeout(300)
+async def test_a_queues_page_shows_added_jobs_and_a_collection_is_counted(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("agi.core.dht.node.http.console_search.HITS_MAX", 7)
+    async with Cluster(4) as cluster, _tab(cluster, tmp_path) as tab:
+        client = await cluster.client(timeout=WAIT_S)
+        queue = client.queue("frames", tries=1)
+        await queue.add_many([b"a.png", b"b.png", b"c.png"])
+        await queue.add(b"d.png", delay=3600)
+        failed, running = [await queue.take(timeout=WAIT_S) for _ in range(2)]
+        assert failed is not None
+        assert running is not None
+        await failed.fail("no such file")
+        await queue.pause()
+        await tab.shows("queues", "frames paused")
+        await tab.click("frames")
+        await tab.shows(None, running.id, "a.png", "no such file", "b.png", "c.png", "d.png", "due in 60 min")
+
+        notes = await client.collection("notes:", dims=1)
+        await asyncio.gather(*(notes.put(str(number), [1]) for number in range(30)))
+        await client.put("notes:plain", b"no item")
+        await tab.shows("search", "not counted")
+        await tab.click("Count")
+        await tab.shows(None, "\t30 at ")
+
+
+@pytest.mark.long
+@pytest.mark.skipif(BROWSER is None, reason="there is no Chromium")
+@pytest.mark.timeout(300)
 async def test_the_search_box_searches_the_chosen_collection_each_time(tmp_path: Path) -> None:
     async with Cluster(1) as cluster, _tab(cluster, tmp_path) as tab:
         client = await cluster.client(timeout=WAIT_S)

@@ -1,4 +1,4 @@
-"""The console lists a queue's submitted jobs, and cancels one only for its own page and a user who may write."""
+"""The console lists a queue's jobs, and cancels one only for its own page and a user who may write."""
 
 from __future__ import annotations
 
@@ -7,43 +7,98 @@ import http.client
 from contextlib import closing
 from pathlib import Path
 from typing import Any
+from urllib.parse import urlencode
 
-import msgspec
 import pytest
 from certificates import Certificates
 from cluster import CLOCK, WAIT_S, Cluster
+from node.console_support import _ask, _console
 from waiting import HANG_S
 
 from agi.core.dht.node.http import console as module
+from agi.core.dht.node.http import console_jobs, console_queues
 from agi.core.dht.node.http.console import Console
 from agi.core.dht.node.http.console_source import NodeSource
 from agi.core.dht.node.http.endpoints import admin_server
 from agi.core.dht.node.http.server import PageRequest
+from agi.core.dht.node.queue_stats import POLL_S
 from agi.core.dht.protocol.access import Principal
+from agi.core.dht.queues import entries
 
 OWN_PAGE = {"host": "localhost", "x-agi-dht-console": "1", "sec-fetch-site": "same-origin"}
 
 
-async def test_jobs_are_filtered_and_paged(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize(("size", "read_bytes"), [(10, 1 << 20), (700, 1 << 20), (700, 1)])
+async def test_every_job_is_listed_once_under_its_state(
+    size: int, read_bytes: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(module, "KEYS_MAX", 2)
+    monkeypatch.setattr(console_jobs, "OVERVIEW_ROWS", 1)
+    monkeypatch.setattr(entries, "READ_BYTES", read_bytes)
+
+    def bodies(name: str) -> list[bytes]:
+        return [f"{name}{number}".ljust(size).encode() for number in range(3)]
+
     async with Cluster(1) as cluster:
-        queue = (await cluster.client()).queue("q")
+        queue = (await cluster.client()).queue("q", tries=1)
         console = Console(NodeSource(cluster.node(0)), CLOCK)
-        running, *waiting = await queue.submit_many([b"job"] * 6)
-        job = await queue.take(timeout=WAIT_S)
-        assert job is not None
-        await job.report({"epoch": 3})
+
+        async def add_and_submit(name: str, **options: Any) -> list[Any]:
+            await queue.add_many(bodies(f"added-{name}"), **options)
+            return await queue.submit_many(bodies(f"submitted-{name}"), **options)
+
+        async def take_all() -> list[Any]:
+            return [await queue.take(timeout=WAIT_S) for _ in range(6)]
 
         async def listed(state: str, after: str = "") -> list[Any]:
-            request = PageRequest("/console/jobs", f"queue=q&state={state}&after={after}", OWN_PAGE, "127.0.0.1")
-            answer = await console(request)
-            assert answer is not None
-            page = msgspec.json.decode(answer.body)
+            _, page = await _ask(console, "/console/jobs", urlencode({"queue": "q", "state": state, "after": after}))
             assert len(page["jobs"]) <= 2
             return page["jobs"] + (await listed(state, page["next"]) if page["next"] else [])
 
-        assert [row["id"] for row in await listed("waiting")] == sorted(handle.id for handle in waiting)
-        assert [(row["id"], row["progress"]) for row in await listed("running")] == [(running.id, "{'epoch': 3}")]
+        await add_and_submit("dead")
+        for job in await take_all():
+            await job.fail("no such file")
+        first, *_ = await add_and_submit("running")
+        running = {job.id: job for job in await take_all()}
+        await running[first.id].report({"epoch": 3})
+        await add_and_submit("waiting")
+        await add_and_submit("delayed", delay=600)
+        for body in bodies("submitted-blocked"):
+            await queue.submit(body, after=[first])
+        cancelled = [await queue.submit(b"cancelled", delay=delay) for delay in (0, 600)]
+        for handle in cancelled:
+            await handle.cancel()
+
+        for state in console_jobs.PLACES:
+            kinds = ("submitted",) if state == "blocked" else ("added", "submitted")
+            expected = [body.decode().strip() for kind in kinds for body in bodies(f"{kind}-{state}")]
+            assert sorted(row["body"].strip(" …") for row in await listed(state)) == expected
+        assert {row["error"] for row in await listed("dead")} == {"no such file"}
+        rows = {row["id"]: row for row in await listed("running")}
+        assert rows.keys() == running.keys()
+        assert (rows[first.id]["progress"], rows[first.id]["can_cancel"]) == ("{'epoch': 3}", True)
+        assert all(row["worker"] and row["attempts"] == 1 for row in rows.values())
+        assert [row["id"] for row in await listed("cancelled")] == sorted(handle.id for handle in cancelled)
+        _, overview = await _ask(console, "/console/jobs", "queue=q")
+        assert [row["state"] for row in overview["jobs"]][:5] == list(console_jobs.PLACES)
+        assert overview["more"] == [*console_jobs.PLACES, "finished"]
+        for query in ("state=lost", "state=waiting&after=x"):
+            assert (await _ask(console, "/console/jobs", f"queue=q&{query}"))[0] == 400
+
+
+async def test_the_list_has_empty_queues_and_marks_paused_ones(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(console_queues, "PAGE_KEYS", 2)
+    async with Cluster(3) as cluster:
+        client = await cluster.client()
+        await client.queue("busy").submit_many([b"job"] * 5)
+        await client.queue("empty").take(timeout=0)
+        for name in ("busy", "unused"):
+            await client.queue(name).pause()
+        await asyncio.sleep(POLL_S + 1)
+        _, found = await _ask(_console(cluster), "/console/queues")
+    rows = [(row["name"], row["waiting"], "paused" in row) for row in found["queues"]]
+    assert rows == [("busy", 5, True), ("empty", 0, False), ("unused", 0, True)]
+    assert found["all"]
 
 
 @pytest.mark.real_time

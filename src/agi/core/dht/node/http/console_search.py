@@ -1,4 +1,4 @@
-"""The keyword search behind the console's search box."""
+"""The console's keyword search, and its count of a collection's items."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from agi.core.dht.node.http.console_source import Source
 from agi.core.dht.parts.large import inline_part
 from agi.core.dht.protocol.access import prefix_end
 from agi.core.dht.protocol.formats.record import HEADER
-from agi.core.dht.protocol.formats.vectors import DEFINITIONS, definition_of, item_of
+from agi.core.dht.protocol.formats.vectors import DEFINITIONS, HITS_MAX, Definition, definition_of, item_of
 from agi.core.dht.protocol.wire.messages import Scan
 from agi.core.dht.protocol.wire.search_messages import Nearest
 from agi.core.dht.search.definitions import is_definition
@@ -31,16 +31,10 @@ TIMEOUT_MS = 5000
 
 async def find_keywords(source: Source, prefix: bytes, text: str) -> list[dict[str, Any]]:
     """Returns the best items of a collection, each with the start of its value and fields. Raises DHTError."""
-    key = DEFINITIONS + prefix
-    level = Consistency.QUORUM
-    stored = await _definitions_under(source, key)
-    if key not in stored:
-        raise NotFound(f"there is no collection {prefix.decode()!r:.80}")
-    found = definition_of(stored.pop(key))
-    nested = (name[len(DEFINITIONS) :].decode(errors="replace") for name in stored if is_definition(stored[name]))
-    request = Nearest(0, level, TIMEOUT_MS, prefix, found.dims, found.metric, prefix, prefix_end(prefix), b"", HITS)
+    found, nested = await _open(source, prefix)
+    request = _listing(found, prefix, prefix, HITS)
     await set_query(request, found, None, text, None)
-    reply = await NestedCollections(nested).ask(request, source.search)
+    reply = await nested.ask(request, source.search)
     hits = []
     for key, record, score in zip(reply.keys, reply.records, reply.scores, strict=True):
         item = item_of(inline_part(record, HEADER) or record[HEADER:])
@@ -49,6 +43,33 @@ async def find_keywords(source: Source, prefix: bytes, text: str) -> list[dict[s
         await asyncio.sleep(0)  # Decoding many long values would stall the node.
         hits.append({"key": key.decode(errors="replace"), "score": score, "value": excerpt, "fields": fields})
     return hits
+
+
+async def count_page(source: Source, prefix: bytes, start: bytes) -> tuple[int, bytes]:
+    """Counts a page of a collection's items. Also returns the next page's start, if there is one. Raises DHTError."""
+    found, nested = await _open(source, prefix)
+    request = _listing(found, prefix, max(prefix, start), HITS_MAX)
+    request.keys_only = True
+    request.waits = True
+    reply = await nested.ask(request, source.search)
+    if reply.loading:
+        return 0, request.start
+    return len(reply.keys), reply.cursor if reply.more else b""
+
+
+async def _open(source: Source, prefix: bytes) -> tuple[Definition, NestedCollections]:
+    key = DEFINITIONS + prefix
+    stored = await _definitions_under(source, key)
+    if key not in stored:
+        raise NotFound(f"there is no collection {prefix.decode()!r:.80}")
+    found = definition_of(stored.pop(key))
+    nested = (name[len(DEFINITIONS) :].decode(errors="replace") for name in stored if is_definition(stored[name]))
+    return found, NestedCollections(nested)
+
+
+def _listing(found: Definition, prefix: bytes, start: bytes, limit: int) -> Nearest:
+    level = Consistency.QUORUM
+    return Nearest(0, level, TIMEOUT_MS, prefix, found.dims, found.metric, start, prefix_end(prefix), b"", limit)
 
 
 async def _definitions_under(source: Source, prefix: bytes) -> dict[bytes, bytes]:

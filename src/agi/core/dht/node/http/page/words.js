@@ -50,11 +50,11 @@ export function indented(text) {
   });
 }
 
-/** A hex dump, with each line's offset and its printable characters. */
-export function dumped(hex) {
-  return (hex.match(/.{1,32}/g) ?? []).map((line, place) => {
+/** A hex dump of `width` bytes per line, with each line's offset and its printable characters. */
+export function dumped(hex, width) {
+  return (hex.match(new RegExp(`.{1,${2 * width}}`, "g")) ?? []).map((line, place) => {
     const bytes = line.match(/../g), text = String.fromCharCode(...bytes.map((byte) => parseInt(byte, 16)));
-    return `${(place * 16).toString(16).padStart(4, "0")}  ${bytes.join(" ").padEnd(47)}  ${text.replace(/[^ -~]/g, ".")}`;
+    return `${(place * width).toString(16).padStart(4, "0")}  ${bytes.join(" ").padEnd(3 * width - 1)}  ${text.replace(/[^ -~]/g, ".")}`;
   }).join("\n");
 }
 
