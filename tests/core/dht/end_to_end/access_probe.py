@@ -17,6 +17,8 @@ import grpc
 
 from agi.core.dht import DHTClient, DHTError, SyncDHTClient
 from agi.core.dht.proto import dht_pb2, dht_pb2_grpc
+from agi.core.dht.transport.handshake import NullLinkHandler, greet, new_hello
+from agi.core.dht.transport.native import NativeTransport
 
 PORT, REDIS_PORT, WAIT_S = 7000, 6379, 30
 HOST = sys.argv[1]
@@ -36,6 +38,11 @@ def native():
             return await client.put("k", b"v")
 
     return asyncio.run(put())
+
+
+def plaintext():
+    """A native client that does not check whose node it is."""
+    return asyncio.run(greet(NativeTransport(), ADDRESS, new_hello("client", "probe"), NullLinkHandler(), WAIT_S))
 
 
 def blocking():
@@ -96,6 +103,7 @@ def inner_grpc():
 
 ROUTES = {
     "native": native,
+    "plaintext": plaintext,
     "blocking": blocking,
     "grpc": by_grpc,
     "inner-grpc": inner_grpc,

@@ -25,7 +25,7 @@ NOTHING = frozenset()
 STATUS = {"status"}
 PYTHON = {"native", "blocking"}
 MAIN_PORT = PYTHON | STATUS | {"grpc", "metrics", "console", "details"}
-EVERYTHING = MAIN_PORT | {"redis"}
+EVERYTHING = MAIN_PORT | {"plaintext", "redis"}
 CERTIFIED = MAIN_PORT | {"foreign-host"}  # With TLS, the name is the client's to verify.
 OPEN = EVERYTHING | {"inner-grpc", "foreign-host"}
 

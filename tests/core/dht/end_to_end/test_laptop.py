@@ -11,6 +11,7 @@ import subprocess
 import sys
 import threading
 import time
+import urllib.error
 import urllib.request
 from collections.abc import Iterator
 from pathlib import Path
@@ -23,6 +24,8 @@ from agi.core.dht import DHTClient, ReadOnly, SyncDHTClient, system
 from agi.core.dht.errors import ConfigError, StorageCorrupt
 from agi.core.dht.local_mode.lock_files import listener
 from agi.core.dht.proto import dht_pb2, dht_pb2_grpc
+from agi.core.dht.security import personal
+from agi.core.dht.security.identity import identity_of
 
 pytestmark = pytest.mark.long
 
@@ -196,9 +199,21 @@ def test_serve_takes_over_a_local_mode_directory(client: SyncDHTClient, state: P
         address = f"127.0.0.1:{json.loads(node.stdout.readline())['port']}"
         with opened(address) as other:
             assert other.get("size:100") == client.get("size:100") == VALUES["size:100"]
-        with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(f"http://{address}/") as page:
-            assert b"console" in page.read()
-        with grpc.insecure_channel(address, [("grpc.enable_http_proxy", 0)]) as channel:
+        browser = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+        options = [("grpc.enable_http_proxy", 0)]
+        if system.NAMES_TCP_USERS:
+            with browser.open(f"http://{address}/") as page:
+                assert b"console" in page.read()
+            channel = grpc.insecure_channel(address, options)
+        else:
+            with pytest.raises(urllib.error.HTTPError) as refused:
+                browser.open(f"http://{address}/")
+            with refused.value as page:
+                assert b"run `agi-dht console`" in page.read()
+            parts = identity_of(personal.directory() / "admin.pem").parts
+            credentials = grpc.ssl_channel_credentials(parts.trusted, parts.key, parts.certificate)
+            channel = grpc.secure_channel(address, credentials, options)
+        with channel:
             reply = dht_pb2_grpc.DHTStub(channel).Get(dht_pb2.GetRequest(key="size:100"), timeout=PATIENCE_S)
             assert reply.record.value == VALUES["size:100"]
     assert node.returncode == 0

@@ -76,11 +76,11 @@ def test_a_node_that_missed_a_revocation_and_restarts_alone_serves_no_user(certs
         nodes.stop_node(1)
         nodes.start_node(2)
 
+        with SyncDHTClient.open(cluster.addresses[2], identity=certs / "admin.pem", timeout=HANG_S) as admin:
+            assert admin.get("k", consistency=Consistency.ONE) is None
         ann = SyncDHTClient.open(cluster.addresses[2], identity=certs / "ann.pem", timeout=HANG_S)
         with ann, pytest.raises(NotReady, match="roles"):
             ann.put("k", b"v", consistency=Consistency.ONE, timeout=1)
-        with SyncDHTClient.open(cluster.addresses[2], identity=certs / "admin.pem", timeout=HANG_S) as admin:
-            assert admin.get("k", consistency=Consistency.ONE) is None
 
         nodes.start_node(0)
         nodes.wait_ready()

@@ -17,6 +17,7 @@ from grpc import aio
 from process_harness import NodeProcess, asking, node
 from waiting import HANG_S, until
 
+from agi.core.dht import system
 from agi.core.dht.errors import ConnectFailed, IdentityRefused
 from agi.core.dht.node.http.server import HTTPS_ONLY
 from agi.core.dht.proto import dht_pb2 as pb
@@ -55,7 +56,8 @@ async def serves_everything(running: NodeProcess, address: str) -> None:
 
 @pytest.mark.smoke
 async def test_one_port_detects_and_serves_every_protocol(tmp_path: Path) -> None:
-    async with node(tmp_path, "--set", "audit.level=writes") as running:
+    for_plaintext = () if system.NAMES_TCP_USERS else ("--insecure",)
+    async with node(tmp_path, "--set", "audit.level=writes", *for_plaintext) as running:
         announced = running.announced
         assert announced["address"] == announced["http_address"]
         await serves_everything(running, running.address)
