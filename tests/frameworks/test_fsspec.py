@@ -1275,3 +1275,35 @@ def test_a_file_is_closed_while_other_threads_open_files(fs):
         for other in others:
             other.discard()
     assert fs.cat("f") == b"new"
+
+
+@pytest.mark.parametrize("cache_type", ["readahead", "none", "bytes"])
+def test_lines_and_small_reads_agree_with_a_file_in_memory(fs, prefix, cache_type):
+    rng = random.Random(cache_type)
+    content = b"\n".join(rng.randbytes(rng.choice((0, 3, 80, 80, 70_000))) for _ in range(120))
+    fs.pipe(path := f"{prefix}/lines", content)
+    model = io.BytesIO(content)
+    with fs.open(path, cache_type=cache_type, block_size=100_000) as file:
+        for _ in range(1500):
+            size = rng.choice((0, 1, 100, 4095, 40_000))
+            name, *arguments = rng.choice(
+                [
+                    *[("readline",)] * 4,
+                    ("readline", size),
+                    ("read", size),
+                    ("seek", rng.randrange(len(content) + 10)),
+                    ("seek", max(0, model.tell() - size)),
+                ]
+            )
+            assert getattr(file, name)(*arguments) == getattr(model, name)(*arguments), (name, arguments)
+            assert file.tell() == model.tell()
+            if rng.random() < 0.1:
+                ahead = file.peek()
+                assert content[model.tell() :].startswith(ahead)
+                assert ahead or model.tell() >= len(content)
+        file.seek(5)
+        file.readline()
+        assert pickle.loads(pickle.dumps(file)).tell() == file.tell()
+    for call in (file.readline, file.peek, lambda: file.read(1)):
+        with pytest.raises(ValueError, match="closed"):
+            call()
