@@ -134,6 +134,25 @@ def job(clients: Clients, count: int) -> None:
     assert len(done) == count
 
 
+@workload(20)
+def listing_of_running_jobs(clients: Clients, count: int) -> None:
+    queue = clients.blocking.queue("backlog")
+    if not queue.status().waiting:
+        queue.submit_many([VALUE] * 2000)
+    job = queue.take(timeout=30)
+    assert job is not None
+    for _ in range(count):
+        assert len(list(queue.jobs("running"))) == 1
+    job.done()
+
+
+@workload(len(KEYS))
+def event_of_a_blocking_watch(clients: Clients, count: int) -> None:
+    with clients.blocking.watch(prefix="stored:") as watch:
+        for _ in range(count):
+            watch.next(30)
+
+
 @workload(16)
 def large_value_mib(clients: Clients, count: int) -> None:
     value = random.Random(0).randbytes(count << 20)

@@ -210,7 +210,7 @@ A queue can be of any length. Each is coordinated through one key, so use severa
 | Scans | {scan.SCANS_MAX} as coordinator, {replica_requests.REPLICA_SCANS_MAX} as replica. **In practice** 19, beyond which some are refused, unless they [wait for their turn](client.md#many-calls-at-once) in one client | `Overloaded` |
 | Concurrent administrative queries (`status`, `topology` and others) | {queries.QUERIES_MAX} | `Overloaded` |
 | Watches | {subscriptions.WATCHES_MAX:,} of one client, or of all gRPC callers of a node; {feeds.FEEDS_MAX:,} in all at a node, or {feeds.FEEDS_MAX // feeds.USUAL_CLIENTS} for each watching client if that is more. Tested with 110 clients of 16 watches each | `Overloaded` |
-| Changes buffered for a slow watcher | {feeds.FeedPace().keys_max:,} keys at a node; {WatchIntervals().ready_max:,} events or {size(inbox.READY_BYTES_MAX)} at the client | the newest state of each key, without those in between |
+| Changes buffered for a slow watcher | {feeds.FeedPace().keys_max:,} keys at a node; {WatchIntervals().ready_max:,} events or {size(inbox.READY_BYTES_MAX)} at the client, and {inbox.OFFERED_MAX} more events at a blocking one | the newest state of each key, without those in between |
 | Processes waiting for locks | {lock_lines.WAITERS_MAX:,}. **In practice** 4,096 for one lock, because each rereads it every 5 s | `Overloaded`; the process retries after a quarter of its lease |
 | Pause of writes for a snapshot | `--max-pause`, at most {snapshots.PAUSE_MS_MAX // 1000} s | the node resumes, and takes no part |
 | Queues in one node's metrics | {queue_stats.QUEUES_MAX:,}, longest wait first, of which {queue_stats.FINISHED_MAX} may be empty | `dht_queues_omitted` counts the others |
