@@ -284,6 +284,48 @@ def test_jobs_that_finish_during_a_load_leave_no_dead_letters(
         client.delete_prefix("queue:busy:")
 
 
+@pytest.mark.parametrize("when", ["before", "after"])
+@pytest.mark.parametrize("finished", range(1, 4))
+def test_a_chain_that_moves_during_a_dump_resumes_in_order(
+    dht: Any, cluster: Any, monkeypatch: pytest.MonkeyPatch, finished: int, when: str
+) -> None:
+    """The dump has read the records, and some jobs finish just before or after it reads their lane."""
+    name = f"chain-{when}-{finished}"
+    entries = QueueDump.entries
+
+    def finish_jobs() -> None:
+        with SyncDHTClient.open(cluster.connect) as worker:
+            for _ in range(finished):
+                job = worker.queue(name).take(timeout=30)
+                job.done(b"".join(each.result(0) for each in job.dependencies()) + job.body)
+
+    async def overtaken(dump: QueueDump) -> Any:
+        if dump._keys.priority and when == "before":
+            await asyncio.to_thread(finish_jobs)
+        async for batch in entries(dump):
+            yield batch
+        if dump._keys.priority and when == "after":
+            await asyncio.to_thread(finish_jobs)
+
+    with SyncDHTClient.open(cluster.connect) as client:
+        queue = client.queue(name, tries=1)
+        last = queue.submit(b"a")
+        for body in (b"b", b"c", b"d"):
+            last = queue.submit(body, after=[last])
+        with monkeypatch.context() as patch:
+            patch.setattr(QueueDump, "entries", overtaken)
+            dump = dht("dump", f"queue:{name}:").out
+        client.delete_prefix(f"queue:{name}:")
+    assert dht("load", "-", stdin=dump).code == 0
+    with SyncDHTClient.open(cluster.connect) as client:
+        queue = client.queue(name, tries=1)
+        while queue.handle(last.id).status().state == "waiting":
+            job = queue.take(timeout=0) or queue.take(timeout=20)
+            job.done(b"".join(each.result(0) for each in job.dependencies()) + job.body)
+        assert queue.handle(last.id).result(0) == b"abcd"
+        queue.delete()
+
+
 def test_submitted_jobs_are_listed_shown_and_cancelled(dht: Any, cluster: Any) -> None:
     def printed(*words: str) -> list[Any]:
         return [msgspec.json.decode(line) for line in dht("queue", "followed", *words, "--json").text.splitlines()]
