@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from typing import Any
 
-from agi.core.dht import SyncDHTClient
+from agi.core.dht import AccessDenied, SyncDHTClient
 from agi.core.dht.cli.commands.du import usage_by_segment
 from agi.core.dht.parts.escaping import escaped
 
@@ -33,6 +33,18 @@ def test_du_counts_a_chunked_value_under_its_own_key(cluster: Any, run_cli: Any)
         ["4", "(3", "more)"],
         ["5", "(total)"],
     ]
+
+
+def test_chunks_that_the_user_may_not_list_cause_one_warning() -> None:
+    def scan(prefix: str) -> Any:
+        if prefix != "a:":
+            raise AccessDenied("no")
+        return iter([("a:1", 7)])
+
+    warnings: list[str] = []
+    assert list(usage_by_segment(scan, "a:", warnings.append)) == [("a:1", 1, 7)]
+    (warning,) = warnings
+    assert "journal:" in warning
 
 
 def test_each_part_counts_once_under_its_manifest() -> None:

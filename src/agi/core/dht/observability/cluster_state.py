@@ -72,7 +72,8 @@ def verdict(
         plural = "s" if more > 1 else ""
         advice = f" With {_NUMBERS[more]} more node{plural}, any one can fail." if factor > 2 else ""
         return Headline(
-            sentence + (incomplete if copies > 1 else "") + advice, "warn" if copies < factor or not whole else "good"
+            sentence + (incomplete if 1 < copies == factor else "") + advice,
+            "warn" if copies < factor or not whole else "good",
         )
     if not tolerated:
         return Headline("All keys are available, but another node failure cannot be tolerated.", "warn")

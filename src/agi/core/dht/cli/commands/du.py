@@ -97,6 +97,7 @@ def usage_by_segment(scan: ScanSizes, prefix: str, warn: Callable[[str], object]
         )
 
     part_bytes = Counter[str]()
+    denied = []
     for layout in layouts:
         may_have_manifests = layout.heads.startswith(prefix) or prefix.startswith(layout.heads)
         if layout in _SIZED_BY_MANIFEST or not may_have_manifests:
@@ -106,7 +107,7 @@ def usage_by_segment(scan: ScanSizes, prefix: str, warn: Callable[[str], object]
                 if (manifest := parts.manifest_of(key)) is not None and manifest.startswith(prefix):
                     part_bytes[name_of(manifest)] += size
         except AccessDenied:
-            warn(f"warning: you may not list {layout.prefix}, so the chunks stored there are not counted")
+            denied.append(layout.prefix)
 
     own = ((key, size) for key, size in scan(prefix) if not is_counted_elsewhere(key))
     for name, group in groupby(own, key=lambda pair: name_of(pair[0])):
@@ -117,6 +118,8 @@ def usage_by_segment(scan: ScanSizes, prefix: str, warn: Callable[[str], object]
             total += size
         yield Usage(name, keys, total)
     yield from (Usage(name, 0, size) for name, size in part_bytes.items())  # Their manifests are gone.
+    if denied:
+        warn(f"warning: any chunks under {', '.join(denied)} are not counted, because you may not list them")
 
 
 def _scan_sizes(client: SyncDHTClient, progress: ProgressBar, prefix: str) -> Iterator[tuple[str, int]]:
