@@ -169,6 +169,20 @@ async def _retry(o: Objects, *, fails: bool) -> None:
     await _finish(o)
 
 
+async def _postpone(o: Objects) -> None:
+    await _add(o)
+    await (await _take(o)).postpone(PAUSE_S)
+    await _finish(o)
+
+
+async def _join(o: Objects) -> None:
+    await o.queue.submit(b"join", after=[await o.queue.submit(b"part")])
+    await _finish(o)
+    job = await _take(o)
+    assert await job.dependencies()
+    await job.done()
+
+
 async def _cancel_many(o: Objects) -> None:
     assert await o.queue.cancel_many([await o.queue.submit(b"job")])
 
@@ -268,6 +282,9 @@ LINEAR_CALLS: dict[str, Call] = {
     "Collection.delete_where": lambda o: o.items.delete_where({"seen": True}),
     "Collection.index_texts": lambda o: o.items.index_texts(),
     "Queue.take, of a delayed job": _in_turn(lambda o: o.queue.add(b"job", delay=PAUSE_S), _finish),
+    "Job.postpone": _postpone,
+    "Job.dependencies, of a job that has waited": _join,
+    "queues": lambda o: o.client.queues("no such queue"),
     "Queue.work, until idle": lambda o: _work(o, idle=0),
     "Queue.status": lambda o: o.queue.status(),
     "Queue.join": lambda o: o.queue.join(),
@@ -296,7 +313,6 @@ WITHOUT_ROW = {
     "Collection.packed LiveCopy.items LiveCopy.keys LiveCopy.values",
     "wraps connect": "open",
     "wraps get, put and watch on named keys; lab/barriers.py varies the ranks": "barrier all_gather wait_for",
-    "the blocking form of entering a lock or a semaphore": "Lock.acquire Permit.acquire",
     "polls topology and status": "wait_healthy wait_replaced",
     "wraps the request and the polling of remove, with another order": "leave set_weight spread recover cancel_change",
     "wraps the calls on keys and prefixes": "map MappingView.clear MappingView.items MappingView.keys MappingView.pop "

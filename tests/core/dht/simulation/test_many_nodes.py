@@ -14,6 +14,7 @@ import pytest
 from agi.core.dht import Unavailable
 from agi.core.dht import client as public
 from agi.core.dht.integrations.keyspace import OwnKeys
+from agi.core.dht.membership import epochs
 from agi.core.dht.membership.changes import MemberCommand
 from agi.core.dht.protocol.cluster.bootstrap import Bootstrap
 from agi.core.dht.protocol.wire.messages import Hello
@@ -195,6 +196,7 @@ def test_no_node_exchanges_the_member_list_with_every_other() -> None:
 
 def test_nodes_that_cannot_use_a_delta_get_the_whole_topology(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(deltas.TopologyDeltas, "decode", lambda self, encoded: b"")
+    monkeypatch.setattr(epochs, "base_of", lambda encoded: "a topology that no node has")
     assert whole_topologies(32)["join"] > 2 * 32
 
 

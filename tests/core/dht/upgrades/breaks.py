@@ -69,8 +69,11 @@ BREAKS = (
     Break("`snapshot --keep` spares the snapshots of earlier versions"),
 )
 
+HARMLESS = (r"Queue: submit_many: result_ttl was 86400.0",)  # It is still a day without `keys`, which are new.
+"""Matches the differences that change no program's behavior."""
+
 
 def unexplained(differences: Iterable[str]) -> list[str]:
     """Returns the differences from the last release that belong to no deliberate break."""
-    patterns = [each.differences for each in BREAKS if each.differences]
+    patterns = [each.differences for each in BREAKS if each.differences] + list(HARMLESS)
     return [text for text in differences if not any(re.search(pattern, text) for pattern in patterns)]
