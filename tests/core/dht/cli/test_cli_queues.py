@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import bz2
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -341,7 +342,7 @@ def test_submitted_jobs_are_listed_shown_and_cancelled(dht: Any, cluster: Any) -
         assert [(job["id"], job["state"]) for job in printed("--jobs")] == sorted(states.items())
         assert [job["error"] for job in printed("--jobs", "--state", "failed")] == ["no GPU"]
         listed = dht("queue", "followed", "--jobs", "--state", "running").text
-        assert listed == f"{running}\trunning\tnormal\t1 attempt\t{{'epoch': 3}}\t\n"
+        assert re.fullmatch(rf"{running}\trunning\tnormal\t1 attempt\t{{'epoch': 3}}\ton \S+:\d+ for \d+ s\n", listed)
         assert printed("--job", counted)[0]["result"] == {"words": 2}
         assert printed("--job", raw)[0]["value_base64"] == "/w=="
         assert dht("queue", "followed", "--job", counted).text.endswith("\n{'words': 2}\n")
