@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shlex
 import time
 from pathlib import Path
@@ -37,6 +38,23 @@ def test_the_admin_identity_is_renewed_before_it_expires(directory, renewer, day
     path = issue_to_file(authority, directory, Principal(personal.CLUSTER, USER, ADMIN, (ADMIN,)), (), days)
     renewer()
     assert round((identity_of(path).principal.until - time.time()) / DAY_S) == expected
+
+
+@pytest.mark.posix
+@pytest.mark.parametrize(
+    "create",
+    [
+        lambda: personal_node_identity("n0", [], plain=False),
+        lambda: cli.main(["certs", "user", "ann", "--role", "reader"]),
+    ],
+)
+def test_no_umask_lets_other_users_replace_the_ca(directory, create):
+    umask = os.umask(0o002)
+    try:
+        create()
+    finally:
+        os.umask(umask)
+    assert [path.stat().st_mode & 0o777 for path in (directory.parent, directory)] == [0o700, 0o700]
 
 
 def test_a_client_creates_no_ca():
