@@ -50,12 +50,12 @@ def writes_natively(address: str, identity: Path) -> bool:
         return False
 
 
-def redis_reply(cluster: LocalCluster, i: int, identity: Path) -> bytes:
+def redis_reply(cluster: LocalCluster, i: int, identity: Path, command: bytes = b"SET k v") -> bytes:
     context = ssl.create_default_context(cafile=identity)
     context.load_cert_chain(identity)
     place = "127.0.0.1", cluster.node(i).announced["redis_port"]
     with context.wrap_socket(socket.create_connection(place, HANG_S), server_hostname="localhost") as sock:
-        sock.sendall(b"SET k v\r\n")
+        sock.sendall(command + b"\r\n")
         return sock.recv(999)
 
 
@@ -64,6 +64,11 @@ def assert_only_ann_is_refused(cluster: LocalCluster, i: int, certs: Path) -> No
     blocking_until(lambda: redis_reply(cluster, i, certs / "bob.pem") == b"+OK\r\n")
     assert not writes_natively(cluster.addresses[i], certs / "ann.pem")
     assert b"revoked" in redis_reply(cluster, i, certs / "ann.pem")
+    # The port answers these without its node, which passes the revocation on within a second.
+    blocking_until(lambda: b"revoked" in redis_reply(cluster, i, certs / "ann.pem", b"PUBSUB CHANNELS"))
+    for command in (b"SCRIPT FLUSH", b"INFO server"):
+        assert b"revoked" in redis_reply(cluster, i, certs / "ann.pem", command)
+        assert not redis_reply(cluster, i, certs / "bob.pem", command).startswith(b"-")
 
 
 def test_a_node_that_missed_a_revocation_and_restarts_alone_serves_no_user(certs: Path, tmp_path: Path) -> None:
