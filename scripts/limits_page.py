@@ -40,7 +40,7 @@ from agi.core.dht.redis.commands import keyspace
 from agi.core.dht.redis.commands import transactions as multi
 from agi.core.dht.redis.engine import atomic, executor, pubsub
 from agi.core.dht.redis.lua import runner
-from agi.core.dht.redis.model import chunked_list, keyset
+from agi.core.dht.redis.model import chunked_list, keyset, tree
 from agi.core.dht.redis.resp import parser
 from agi.core.dht.repair import handoff, merkle_responder
 from agi.core.dht.ring import consistent
@@ -176,6 +176,7 @@ A queue can be of any length. Each is coordinated through one key, so use severa
 | Length of a key | {types.KEY_BYTES_MAX:,} bytes, including its database's prefix | `ERR` |
 | Size of a string | just under {size(parser.REQUEST_BYTES_MAX)}; {size(types.VALUE_BYTES_MAX)} for `BITOP` and commands that modify part of it, such as `APPEND`, `SETRANGE` and `SETBIT` | `ERR` |
 | Size of a collection | none; {size(types.VALUE_BYTES_MAX)} if its key exceeds 962 bytes, counting `:` and `%` as three | `ERR` |
+| Data that a command rewrites in a large hash or set | about {size(tree.NODE_BYTES)} per changed member, or the whole collection if that is less. At 1,000 fields of 100 bytes per `HSET`, filling a hash writes 6 MB of tree nodes for 10,000 fields. For 100,000 it writes 260 MB, in 40 to 60 times the CPU time | nothing fails. Larger commands cost less: 64 MB for those 100,000 fields, at 10,000 per `HSET` |
 | Size of a member, or of a pub/sub message | just under {size(pubsub.MESSAGE_BYTES_MAX)} | `ERR` |
 | Time to live | {executor.TTL_MS_MAX / YEAR_MS:.0f} years | it is shortened to that |
 | List or stream in `RENAME`, `MOVE` and `COPY` | {size(chunked_list.CHUNKS_BYTES_MAX)} | `ERR` |
