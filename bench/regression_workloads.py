@@ -207,6 +207,23 @@ def redis_multi(clients: Clients, count: int) -> None:
         clients.redis.pipeline().hset(key, "status", "queued").rpush("list", key).lpop("list").execute()
 
 
+_ADMIT_NEXT_JOB = """
+local job
+repeat job = redis.call('zpopmin', KEYS[1])[1] until redis.call('exists', job) == 1
+redis.call('zadd', KEYS[1], ARGV[1], job)
+return job
+"""
+"""Like RQ's rate limit, it skips deleted jobs. It then puts the job last, so that the backlog keeps its size."""
+
+
+@workload(5)
+def redis_script_with_a_backlog(clients: Clients, count: int) -> None:
+    if not clients.redis.exists("waiting"):
+        clients.redis.zadd("waiting", dict.fromkeys(KEYS, 0))
+    for _ in range(count):
+        assert clients.redis.eval(_ADMIT_NEXT_JOB, 1, "waiting", next(_numbers) + 1)
+
+
 @workload(2)
 def command_line(clients: Clients, count: int) -> None:
     for key in KEYS[:count]:

@@ -20,7 +20,7 @@ from agi.core.dht.redis.lua import runner
 from agi.core.dht.redis.lua.worker import KeyCopy, ScriptRequest
 from agi.core.dht.redis.lua.worker import run as run_here
 from agi.core.dht.redis.resp.replies import RedisError
-from agi.core.dht.transactions.attempt import Attempt
+from agi.core.dht.transactions.attempt import KEYS_MAX, Attempt
 from agi.core.dht.transactions.groups import FUNCTION_S
 
 pytestmark = pytest.mark.real_time
@@ -154,6 +154,50 @@ async def test_script_discovers_its_keys_in_one_trial_run_and_remembers_them(mon
             counts.append(len(runs))
         assert counts == [2, 2, 2, 1, 1]
         assert await ask("MGET k1 k20") == [b"5", b"5"]
+        await ask.session.port.scripts.close()
+
+
+ADMIT = """
+for _ = 1, ARGV[1] do
+  local job
+  repeat job = redis.call('zpopmin', KEYS[1])[1]
+  until not job or redis.call('exists', 'job:' .. job) == 1 and redis.call('exists', 'owner:' .. job) == 1
+  if job then redis.call('rpush', 'admitted', job) end
+end
+return redis.call('llen', 'admitted')
+"""
+"""Like RQ's rate limit, it skips deleted jobs. To a trial run, all jobs look deleted."""
+
+
+@pytest.mark.parametrize(("deleted", "admitted"), [(0, 1), (0, 5), (40, 1)])
+async def test_a_script_that_skips_absent_keys_does_not_read_its_backlog(monkeypatch, deleted, admitted):
+    async def keys_read(ask: Caller, waiting: int) -> int:
+        await ask("ZADD waiting " + " ".join(f"{job} {job}" for job in range(waiting)))
+        await ask("MSET " + " ".join(f"job:{job} 1 owner:{job} 1" for job in range(deleted, deleted + 50)))
+        runs = count_runs(monkeypatch, ask)
+        assert await scripted(ask, "EVAL", ADMIT, "1", "waiting", str(admitted)) == b":%d\r\n" % admitted
+        assert await ask("LRANGE admitted 0 -1") == [b"%d" % (deleted + job) for job in range(admitted)]
+        assert await ask("ZCARD waiting") == waiting - deleted - admitted
+        return len(runs[-1].copies)
+
+    counts = []
+    for waiting in (2000, 4000):
+        async with Cluster(1, factor=1) as cluster:
+            ask = Caller(await cluster.client())
+            counts.append(await keys_read(ask, waiting))
+            await ask.session.port.scripts.close()
+    assert counts[0] == counts[1]
+    assert deleted or counts[0] <= KEYS_MAX  # It needs no bulk transaction.
+
+
+async def test_a_script_discovers_many_keys_in_few_runs(monkeypatch: pytest.MonkeyPatch) -> None:
+    text = "local found = 0 for i = 1, 2000 do found = found + redis.call('exists', 'k' .. i) end return found"
+    async with Cluster(1, factor=1) as cluster:
+        ask = Caller(await cluster.client())
+        await ask("MSET k1 1 k33 1 k2000 1")
+        runs = count_runs(monkeypatch, ask)
+        assert await scripted(ask, "EVAL", text, "0") == b":3\r\n"
+        assert len(runs) <= 4
         await ask.session.port.scripts.close()
 
 

@@ -32,7 +32,7 @@ from agi.core.dht.redis.model.glob import glob, literal
 from agi.core.dht.redis.model.item import Item, Until, options
 from agi.core.dht.redis.model.keyset import KeysMissing, LoadedKeys, perform
 from agi.core.dht.redis.model.large_collections import SAMPLING_RNG
-from agi.core.dht.redis.model.values import dump, is_in_database, key_of, load, store_prefix_for
+from agi.core.dht.redis.model.values import dump, is_in_database, key_of, load, name_of, store_prefix_for
 from agi.core.dht.redis.resp.replies import (
     NO_LIST,
     PONG,
@@ -59,6 +59,10 @@ ALARM_S = 10
 """SIGALRM ends the process when a script runs this long, in case the port has died and cannot kill it."""
 TRIAL_CALLS = 20_000
 """How many more commands a script may call after it has accessed a key that is not loaded."""
+GUESSED_KEYS = 32
+GUESSES_PER_KEY = 16
+"""A trial run ends once it lacks GUESSED_KEYS keys, or GUESSES_PER_KEY for each undeclared key that it used before it
+became a trial, if that is more. A script that skips absent keys would otherwise ask for its whole backlog."""
 FEW_PATTERNS = 2
 """A run ends at an unlisted pattern until this many have been listed. Only then does it go on as a trial, because a
 pattern that it lists on a wrong guess may cover the whole database."""
@@ -299,6 +303,7 @@ class _Script:
         self.missing_lists: dict[bytes, None] = {}
         self.used_lists: set[bytes] = set()
         self.certain = self._trial_calls = 0
+        self._missing_max = GUESSED_KEYS
         self._fetch = fetch
         self._fetch_keys = fetch_keys
         self._key_waits = work.key_waits
@@ -402,12 +407,17 @@ class _Script:
         raise self.wrong
 
     def _copies_of(self, names: list[str]) -> dict[str, KeyCopy]:
-        """Waits for these keys if it may. Otherwise takes them for absent, which makes this a trial run."""
+        """Waits for these keys if it may. Otherwise takes them for absent, which makes this a trial run. Returns
+        nothing if the run must end."""
         if self._key_waits and not self.is_trial:
             self._key_waits -= 1
             return self._fetch_keys(names)
         if not self.is_trial:
             self.certain = len(names)
+            undeclared = self.held.used - {name_of(key, self.work.prefix) for key in self.work.keys}
+            self._missing_max = max(GUESSED_KEYS, GUESSES_PER_KEY * len(undeclared))
+        elif len(self.missing) >= self._missing_max:
+            return {}
         self.missing += names
         return dict.fromkeys(names, KeyCopy())
 
