@@ -4,6 +4,7 @@ import importlib
 import inspect
 import json
 import re
+import shlex
 import subprocess
 import sys
 import zipfile
@@ -63,7 +64,7 @@ def _follow_every_link(capfdbinary):
     shown = "".join(
         replace_links_with_commands(path.read_text("utf-8"), f"docs/{path.name}") for path in pages().values()
     )
-    names = {name.partition("#")[0] for name in re.findall(r" \(`agi-dht docs (\S+)`\)", shown)}
+    names = {shlex.split(name)[0].partition("#")[0] for name in re.findall(r" \(`agi-dht docs (\S+)`\)", shown)}
     assert {"locks", "ARCHITECTURE.md", "examples/grpc_client.py", "src/agi/core/dht/proto/dht.proto"} <= names
     for name in sorted(names):
         assert main(["docs", name]) == 0, name
