@@ -167,6 +167,22 @@ async def test_local_mode_needs_no_home_and_admits_no_other_user(folder):
             assert "ermission" in (await other.attempt(*CLI, "get", "k", "--connect", store)).stderr
 
 
+async def test_the_group_of_a_served_directory_is_told_how_to_get_in(folder):
+    async with hosts(folder, 1) as (one,):
+        owner, other = Account(one, OWNER, folder / "owner"), Account(one, OTHER, folder / "other")
+        store, identity = folder / "store", other.home / "bob.pem"
+        store.mkdir()
+        os.chown(store, OWNER, OTHER)
+        store.chmod(0o2770)
+        async with owner.running(*SERVER, "--path", store):
+            refused = await other.attempt(*CLI, "put", "k", "v", "--connect", store)
+            assert "connect to its port, and provide an identity" in refused.stderr
+            identity.touch(0o600)
+            identity.write_text(await owner.run(*CLI, "certs", "user", "bob", "--role", "writer", "--print"))
+            os.chown(identity, OTHER, OTHER)
+            await other.run(*CLI, "put", "k", "v", "--connect", "localhost:7000", "--identity", identity)
+
+
 SPECIFIED_CLIENT = """
 import asyncio
 from agi.core.dht.client import DHTClient
