@@ -94,6 +94,7 @@ async def test_the_list_has_empty_queues_and_marks_paused_ones(monkeypatch: pyte
         await client.queue("empty").take(timeout=0)
         for name in ("busy", "unused"):
             await client.queue(name).pause()
+        await client.put("queue:ann@example.org:position", b"7")  # An application's key, which is no queue.
         await asyncio.sleep(POLL_S + 1)
         _, found = await _ask(_console(cluster), "/console/queues")
     rows = [(row["name"], row["waiting"], "paused" in row) for row in found["queues"]]

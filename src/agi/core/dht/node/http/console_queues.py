@@ -21,6 +21,12 @@ STEP_S = 1.0
 PAGE_KEYS = 200
 
 
+def _shows_queue(keys: QueueKeys, key: str) -> bool:
+    """Returns whether a key is a queue's. An application's own key must not pass for one, because browsers that may not
+    see keys get the names of queues."""
+    return key == keys.head or key.startswith((f"{keys.prefix}job-", keys.extras))
+
+
 class QueueList:
     """Finds and polls the queues that no node reports, at most every POLL_S."""
 
@@ -59,7 +65,9 @@ class QueueList:
                     scan = Scan(0, Consistency.QUORUM, int(1000 * STEP_S), start, end, PAGE_KEYS, keys_only=True)
                     page = await self._source.scan(scan)
                     found = [QueueKeys.of(key.decode()) for key in page.keys]
-                    names |= {keys.name: None for keys, _ in found if keys is not None}
+                    for key, (keys, _) in zip(page.keys, found, strict=True):
+                        if keys is not None and _shows_queue(keys, key.decode()):
+                            names[keys.name] = None
                     start = page.next and max([page.next, *(following.encode() for _, following in found)])
         self._has_all = not start
         self._found_at = self._clock.monotonic()
