@@ -149,7 +149,7 @@ A queue can be of any length. Each is coordinated through one key, so use severa
 | Size of a schedule's job | {size(periodic.PERIODIC_BODY_BYTES_MAX)}. **In practice** three of that size may be due together; 30 take 25 s | `InvalidRequest` |
 | Interval of a schedule | {periodic.INTERVAL_S_MIN:g} s to {arguments.DELAY_S_MAX / DAY_S:g} days | `InvalidRequest` |
 | Length of a queue's name, percent-encoded | {queue_keys.NAME_BYTES_MAX} bytes | `InvalidKey` from `add` |
-| Jobs that `status` checks for cancellation | the first {cancelled.CHECKED_JOBS} waiting and delayed ones of each priority, and at most {size(entries.READ_BYTES)} of waiting ones | the others count as `unchecked` |
+| Jobs that `status` checks for cancellation | the first {cancelled.CHECKED_JOBS} waiting and delayed ones of each priority, and about {size(entries.READ_BYTES)} of waiting ones | the others count as `unchecked` |
 | Jobs in flight per queue | {queues.IN_FLIGHT_MAX:,} | the others wait |
 | Additions in flight per queue and client | {slots.SLOTS_MAX} | the others wait; `Overloaded` at their timeout |
 | Transactions whose jobs a client is moving into queues | {worker.CONCURRENT_RELAYS} | further calls commit, and then wait within their timeout |

@@ -3,23 +3,28 @@
 from __future__ import annotations
 
 from codecs import getincrementaldecoder
-from collections.abc import AsyncGenerator, Sequence
+from collections.abc import AsyncGenerator, Iterable, Sequence
+from itertools import islice
 
-from agi.core.dht.protocol.formats.chunked_list import MEMBERS, PIECE, Segment, decode_index, members_of
+from agi.core.dht.protocol.formats.chunked_list import PIECE, Segment, decode_index, members_of
 from agi.core.dht.protocol.registers.queues import InFlightJob, QueueHead, StoredJob, job_of
 from agi.core.dht.queues.operations import QueueSteps
 
 READ_BYTES = 2 << 20
 """After this many bytes, a status or a page of the console reads no further jobs."""
+CHUNKS_AT_ONCE = 8
+"""The most chunks in one request. Their sizes are unknown beforehand, so the last request may exceed READ_BYTES."""
 PREVIEW_BYTES = 80
 
 
 class EntryReader:
-    """Reads chunks of jobs, each once, until it has read READ_BYTES."""
+    """Reads chunks of jobs, each once, until it has read READ_BYTES. A job that was added alone may have a chunk of
+    its own, so while chunks are small, it reads ahead."""
 
     def __init__(self) -> None:
         self._chunks: dict[str, list[bytes]] = {}
         self._bytes = 0
+        self._largest = 1
 
     @property
     def is_exhausted(self) -> bool:
@@ -28,6 +33,7 @@ class EntryReader:
     def count(self, value: bytes) -> None:
         """Counts a value that was read in another way."""
         self._bytes += len(value)
+        self._largest = max(self._largest, len(value))
 
     async def waiting(
         self, steps: QueueSteps, head: QueueHead, skip: int = 0
@@ -42,7 +48,7 @@ class EntryReader:
                 position += run.count
             elif run.level > PIECE and (index := await steps.store.get_chunk(steps.keys.chunk_key(run.id))):
                 left += reversed(decode_index(index))
-            elif (jobs := await self._jobs_of(steps, run)) is None:
+            elif (jobs := await self._jobs_of(steps, run, reversed(left))) is None:
                 return
             else:
                 for place, job in enumerate(jobs, position):
@@ -50,22 +56,30 @@ class EntryReader:
                         yield place, job_of(job)
                 position += run.count
 
-    async def taken(self, steps: QueueSteps, taken: InFlightJob) -> StoredJob | None:
-        """Returns a running job, or None if it has just ended or the reader is exhausted."""
-        jobs = await self._jobs_of(steps, taken.run)
+    async def taken(self, steps: QueueSteps, taken: InFlightJob, following: Iterable[Segment] = ()) -> StoredJob | None:
+        """Returns a running job, or None if it has just ended or the reader is exhausted. `following` has the segments
+        of this lane that the caller will ask for next."""
+        jobs = await self._jobs_of(steps, taken.run, following)
         return job_of(jobs[0]) if jobs else None
 
-    async def _jobs_of(self, steps: QueueSteps, run: Segment) -> Sequence[bytes] | None:
-        if run.level == MEMBERS:
+    async def _jobs_of(self, steps: QueueSteps, run: Segment, following: Iterable[Segment]) -> Sequence[bytes] | None:
+        if run.level != PIECE:
             return run.members
         key = steps.keys.chunk_key(run.id)
         if key not in self._chunks:
             if self.is_exhausted:
                 return None
-            value = await steps.store.get_chunk(key) if run.level == PIECE else None
-            self.count(value or b"")
-            self._chunks[key] = [] if value is None else members_of(value)
+            await self._read(steps, key, following)
         return self._chunks[key][run.start : run.start + run.count]
+
+    async def _read(self, steps: QueueSteps, key: str, following: Iterable[Segment]) -> None:
+        room = min(CHUNKS_AT_ONCE, len(self._chunks) + 1, (READ_BYTES - self._bytes) // self._largest)
+        ahead = (steps.keys.chunk_key(run.id) for run in islice(following, max(0, room - 1)) if run.level == PIECE)
+        keys = {key, *ahead}.difference(self._chunks)
+        found = await steps.store.get(sorted(keys)) if len(keys) > 1 else {key: await steps.store.get_chunk(key)}
+        for name, value in found.items():
+            self.count(value or b"")
+            self._chunks[name] = [] if value is None else members_of(value)
 
 
 def preview_of(body: bytes) -> str:
