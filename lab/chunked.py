@@ -12,6 +12,7 @@ from agi.core.dht import DHTClient, SyncDHTClient
 from agi.core.dht.client.api.base import core_of
 from agi.core.dht.client.api.large_values import LargeValues
 from agi.core.dht.client.sync.bridge import runner_of, unwrap
+from lab.awaited import Awaited
 
 
 def put_chunked(
@@ -38,4 +39,6 @@ def delete_chunked(client: DHTClient | SyncDHTClient, key: str, *, timeout: floa
 def _call(client: DHTClient | SyncDHTClient, function: Callable[[DHTClient], Coroutine[Any, Any, Any]]) -> Any:
     if isinstance(client, SyncDHTClient):
         return runner_of(client)(function(unwrap(client)))
+    if isinstance(client, Awaited):
+        return client.apply(_call, function)
     return function(client)

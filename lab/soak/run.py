@@ -17,10 +17,11 @@ from typing import cast
 from agi.core.dht.client import DHTClient, SyncDHTClient
 from agi.core.dht.local import LocalCluster
 from agi.core.dht.local_mode.lock_files import LOG, holder_of
+from lab.awaited import Awaited, Threads
 from lab.soak import redis_port
-from lab.soak.blocking import Awaited, Threads, sequential
 from lab.swarm import features, mix
 from lab.swarm.caller import TRANSIENT, Caller, Kind
+from lab.swarm.keys import get, put
 from lab.swarm.model import World
 
 TIMEOUT_S = 10.0
@@ -269,3 +270,9 @@ class _ErrorHandler(logging.Handler):
 
     def emit(self, record: logging.LogRecord) -> None:
         self._soak.find("log", f"client: {self.format(record)}")
+
+
+async def sequential(caller: Caller) -> None:
+    """A run of single reads and writes, after which a client with one busy thread switches to its fast path."""
+    for _ in range(100):
+        await caller.rng.choice((get, put))(caller)

@@ -12,8 +12,6 @@ from typing import Any
 
 from agi.core.dht.client.sync.bridge import SyncWrapper, unwrap
 from agi.core.dht.errors import DHTError
-from lab.swarm import keys
-from lab.swarm.caller import Caller
 
 THREADS = 48
 CHUNK = 500
@@ -63,6 +61,10 @@ class Awaited:
     # A `PairedMapping` recognises `dict(mapping)` by its caller's frame, so these two must not add one.
     keys = property(lambda self: self._target.keys)
     __getitem__ = property(lambda self: self._target.__getitem__)
+
+    async def apply(self, function: Callable[..., Any], *args: Any) -> Any:
+        """Calls a function of the blocking object as if it were a method."""
+        return await self._threads.run(functools.partial(function, self._target, *args))
 
     async def __aenter__(self) -> Any:
         return await self._call(self._target.__enter__)
@@ -114,9 +116,3 @@ class Awaited:
                 raise error
             if not chunk:
                 return
-
-
-async def sequential(caller: Caller) -> None:
-    """A run of single reads and writes, after which a client with one busy thread switches to its fast path."""
-    for _ in range(100):
-        await caller.rng.choice((keys.get, keys.put))(caller)
