@@ -13,7 +13,7 @@ import shutil
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
-from typing import BinaryIO
+from typing import BinaryIO, cast
 
 from agi.core.dht import system
 
@@ -97,7 +97,7 @@ def where_directories_sync() -> Iterator[None]:
 def _overwriting(path: Path) -> Iterator[BinaryIO]:
     directory = path.parent if system.may_write(path.parent) else None
     with path.open("r+b") as file, tempfile.TemporaryFile(dir=directory) as draft:
-        yield draft
+        yield cast(BinaryIO, draft)  # On Windows it is a wrapper.
         draft.seek(0)
         shutil.copyfileobj(draft, file)
         file.truncate()
