@@ -152,7 +152,7 @@ async def job_graphs(client: DHTClient, n: int) -> None:
 
     async def run(queue: Queue, body: bytes) -> bytes:
         job = queue.current_job()
-        if job.id not in postponed and rng.random() < 0.2:
+        if job.id not in postponed and (not postponed or rng.random() < 0.2):
             postponed.add(job.id)
             await job.postpone(0.01)
         elif body == b"fails":

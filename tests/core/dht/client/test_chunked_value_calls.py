@@ -47,7 +47,7 @@ SHORT = OLD[:5000]
 FOR_OPERATORS = (".api.membership", ".api.repair", ".api.snapshots", ".api.status")
 WITHOUT_VALUES = {
     *("open", "connect", "close", "config", "ring", "on_member_status"),
-    *("lock", "try_lock", "lock_status", "semaphore", "barrier", "all_gather"),
+    *("lock", "try_lock", "lock_status", "semaphore", "barrier", "all_gather", "queues"),
 }
 CHECKS: dict[str, Callable[[SyncDHTClient], None]] = {}
 """The check of each public call. It starts with OLD under KEY."""
