@@ -1,4 +1,4 @@
-"""Snapshots and restores against `dump` and `load`, on real nodes: python -m bench.backup --keys 1000000 --nodes 3
+"""Snapshots and restores against `dump` and `load`, on real nodes: python -m bench backup --keys 1000000 --nodes 3
 
 CPU time is that of the command and the nodes together.
 """

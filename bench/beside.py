@@ -1,9 +1,9 @@
 """Compares the cluster with another store by interleaving measurements, for use on a busy machine.
 
-    python -m bench.beside [--peer redis-cluster-pipelined-everysec] [--rounds 30] [--seconds 0.5]
+    python -m bench beside [--peer redis-cluster-pipelined-everysec] [--rounds 30] [--seconds 0.5]
 
 Both stores run throughout and alternate in each workload, so each pair of measurements sees nearly the same background
-load. Results are medians over the pairs, with a 90% confidence interval for the median ratio. `make bench-peers` runs
+load. Results are medians over the pairs, with a 90% confidence interval for the median ratio. `bench.peers` runs
 one store at a time, which is better on an idle machine.
 """
 
@@ -71,7 +71,9 @@ def row(cell: Cell, pairs: Sequence[tuple[Sample, Sample]]) -> list[str]:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description="Compares the cluster with another store while both run.")
-    parser.add_argument("--peer", default="redis-cluster-pipelined-everysec", help="a name of `make bench-peers`")
+    parser.add_argument(
+        "--peer", default="redis-cluster-pipelined-everysec", help="a name that `python -m bench peers --help` lists"
+    )
     parser.add_argument("--rounds", type=int, default=30)
     parser.add_argument("--seconds", type=float, default=0.5, help="of each measurement")
     options = parser.parse_args()

@@ -1,6 +1,6 @@
 """Measures client latency during membership changes, and the cost of repair, on real processes.
 
-    python -m bench.changes [--keys 100000] [--value-bytes 1000] [--callers 16] [--json FILE]
+    python -m bench changes [--keys 100000] [--value-bytes 1000] [--callers 16] [--json FILE]
 
 Three RocksDB nodes (N=3, QUORUM) are loaded with data. While callers read and write:
 

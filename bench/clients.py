@@ -3,7 +3,7 @@
 Each client has its own connections and makes one call at a time, so no client can batch. The clients are spread over
 several processes. The stores take turns in each round, every read is verified, and any error ends the run.
 
-    python -m bench.clients [--clients 32,256] [--peers ours-group,etcd] [--reads 0.5]
+    python -m bench clients [--clients 32,256] [--peers ours-group,etcd] [--reads 0.5]
 """
 
 from __future__ import annotations

@@ -1,11 +1,11 @@
 """Compares compare-and-set, increments and locks with plain puts, and measures their waits when a node is cut off.
 
-    python -m bench.consensus [--nodes 3] [--storage rocksdb] [--rounds 5] [--seconds 2] [--json FILE] ...
+    python -m bench consensus [--nodes 3] [--storage rocksdb] [--rounds 5] [--seconds 2] [--json FILE] ...
 
 Speed: there are three nodes unless --nodes is given, with N=3. The same callers first put, each to its own key. Then
 they compare and set, increment, acquire and release a lock, and move something between two keys in one transaction.
 Each caller has its own keys, except in the transfers between random accounts. The report has medians over all rounds,
-and the CPU time of the client and the nodes together. If etcd and its client aetcd are installed (`make bench-peers`
+and the CPU time of the client and the nodes together. If etcd and its client aetcd are installed (`make bench-setup`
 does that), three of its nodes run the transactions on the callers' own keys afterwards.
 
 Isolation: this needs a network namespace of its own, and is skipped if the machine allows none. There are three forms

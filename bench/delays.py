@@ -1,6 +1,6 @@
 """Counts the sequential message delays of a transaction on clusters of several sizes.
 
-    python -m bench.delays [--nodes 3,5,9] [--transactions 200]
+    python -m bench delays [--nodes 3,5,9] [--transactions 200]
 
 Real nodes and one caller run in the simulator, where every message takes 1 ms, and neither code nor syncs take any
 time. A transaction's duration in milliseconds is therefore its number of sequential messages, on any machine. The

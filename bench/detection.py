@@ -1,6 +1,6 @@
 """Measures failure detection on real processes, for deaths and for nodes with too little CPU.
 
-    python -m bench.detection [--nodes 8] [--kills 20] [--minutes 30] [--starved 0.8] [--longest 2] [--json FILE]
+    python -m bench detection [--nodes 8] [--kills 20] [--minutes 30] [--starved 0.8] [--longest 2] [--json FILE]
 
 First it kills one node of eight with SIGKILL, repeatedly, each time after that node has come back. It measures how long
 all others take to declare the node dead.

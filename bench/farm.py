@@ -1,4 +1,4 @@
-"""A task farm on real processes, beside Dask's scheduler: python -m bench.farm
+"""A task farm on real processes, beside Dask's scheduler: python -m bench farm
 
 Four worker processes run coroutines that only sleep, so the farm itself is the limit. A job takes as long as allows
 4,096 a second. The time runs from the first submission to the last completion, and the workers are warmed up before.

@@ -113,7 +113,7 @@ def run_all(benchmarks: Mapping[str, Benchmark], root: Path, *, smoke: bool) -> 
         lines.append(f"{name:12}{time.monotonic() - began:5.0f} s  {failure or 'ok'}")
     print("", *lines, sep="\n")
     if failed:
-        print(f"To repeat the failed benchmarks: make figures ONLY={','.join(failed)}")
+        print(f"To repeat the failed benchmarks: make figures ARGS=--only={','.join(failed)}")
     return 1 if failed else 0
 
 

@@ -1,6 +1,6 @@
 """Measures file operations through fsspec: `dht://` in local mode beside s3fs on MinIO. Linux only.
 
-    python -m bench.files [--minio PROGRAM] [--rounds 3] [--scale 1]
+    python -m bench files [--minio PROGRAM] [--rounds 3] [--scale 1]
 
 Both servers run throughout, on this machine and on the same disk, with their default settings. They take turns in each
 step, and the one that goes first alternates by round. A cell is the median over the rounds. CPU time is that of the

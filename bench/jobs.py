@@ -1,11 +1,11 @@
 """Measures the time from submitting a job to having its result, beside RQ and Celery on a real Redis.
 
-    python -m bench.jobs [--callers 1,32] [--batches 5000] [--seconds 5] [--nodes 1,3] [--peers RQ] [--json FILE]
+    python -m bench jobs [--callers 1,32] [--batches 5000] [--seconds 5] [--nodes 1,3] [--peers RQ] [--json FILE]
 
 Each caller submits a job of 100 bytes, waits for its result, and repeats. A batch is submitted at once, and
 its results are gathered. The job returns its body. The CPU time is that of the callers, workers and servers together.
 Redis and the nodes sync each write. Each peer gets its cheapest worker: RQ's does not fork, and Celery's uses threads.
-`make bench-jobs` installs them.
+`make figures-setup` installs them.
 """
 
 from __future__ import annotations

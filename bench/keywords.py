@@ -1,6 +1,6 @@
 """Measures the quality of keyword and hybrid search, and the cost of keyword search beside SQLite FTS5 and tantivy.
 
-    make bench-search DATA=scifact.json.xz
+    dist/frameworks/bin/python -m bench keywords scifact.json.xz
 
 DATA is a JSON file, perhaps compressed with xz. Its `documents` maps ids to texts, and `train` and `test` list queries
 as {"text", "relevant": [ids]}. The embeddings are those of all-MiniLM-L6-v2, and are cached in dist/.

@@ -1,6 +1,6 @@
 """Measures CPU time and peak memory for large values in local mode, beside Redis and plain files. Linux only.
 
-    python -m bench.large [--sizes 64,1024,8192,131072] [--rounds 3] [--stream 2048]
+    python -m bench large [--sizes 64,1024,8192,131072] [--rounds 3] [--stream 2048]
 
 Each store has its own client process with one blocking caller, and they take turns. Keys are new, and every write is
 synced. Redis gets values over 8 MiB in pieces of that size. "array" reads into a buffer that exists already, and "part"

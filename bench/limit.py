@@ -1,6 +1,6 @@
 """Compares a three-node cluster with a reference program, at the same time on the same machine.
 
-    python -m bench.limit [--bare PROGRAM] [--rounds 7] [--seconds 3] [--storage memory,rocksdb] [--json FILE]
+    python -m bench throughput [--bare PROGRAM] [--rounds 7] [--seconds 3] [--storage memory,rocksdb] [--json FILE]
 
 The reference is any program that takes `--store memory|rocksdb-fsync --seconds S --json` and prints one JSON object.
 That object has `ops_per_s` for "1", "32", "256" callers (half puts, half gets), "batch_put" and "batch_get". The rounds

@@ -1,6 +1,6 @@
 """Measures the cost per key of a bulk load as the key count grows, compared with Redis Cluster and etcd.
 
-    python -m bench.load [--keys-max 3000000] [--peers ours-group,etcd] [--json FILE]
+    python -m bench load [--keys-max 3000000] [--peers ours-group,etcd] [--json FILE]
 
 Each store starts empty and receives new keys in batches. After each stage the load pauses until the servers are idle,
 so that deferred work is attributed to the keys that caused it. Results are the CPU time of all servers and the client.
@@ -199,7 +199,7 @@ def _say(line: str) -> None:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(prog="python -m bench.load", description="The cost of a key in large loads.")
+    parser = argparse.ArgumentParser(prog="python -m bench load", description="The cost of a key in large loads.")
     parser.add_argument("--keys-max", type=int, default=STAGES[-1], help="the last stage: %(default)s")
     parser.add_argument("--peers", default=",".join(CHOSEN), help="%(default)s")
     parser.add_argument("--json", type=Path, metavar="FILE", help="write the results to this file")
@@ -212,8 +212,8 @@ def main() -> None:
         parser.error(f"at least {BATCH_KEYS} keys")
     stages = (*(size for size in STAGES if size < given.keys_max), given.keys_max)
     logging.disable(logging.CRITICAL)  # Clients log each error that they also raise.
-    command = "make bench-load" + (f" KEYS_MAX={given.keys_max}" if given.keys_max != STAGES[-1] else "")
-    command += f" PEERS={given.peers}" if given.peers != ",".join(CHOSEN) else ""
+    command = "python -m bench load" + (f" --keys-max {given.keys_max}" if given.keys_max != STAGES[-1] else "")
+    command += f" --peers {given.peers}" if given.peers != ",".join(CHOSEN) else ""
     loads = uvloop.run(until_sigterm(_run(peers, stages, command)))
     if given.json is not None:
         given.json.write_bytes(msgspec.json.format(msgspec.json.encode(loads), indent=1) + b"\n")

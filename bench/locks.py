@@ -1,6 +1,6 @@
 """Measures how often one contended lock changes hands, beside etcd's lock service.
 
-    python -m bench.locks [--waiters 2,16,128,1024] [--rounds 3] [--seconds 3]
+    python -m bench locks [--waiters 2,16,128,1024] [--rounds 3] [--seconds 3]
 
 Each store has three nodes with default settings that sync their writes. The waiters share up to 16 clients in this
 process, and release the lock as soon as they have it. etcd's waiters call its leader, and each keeps one lease

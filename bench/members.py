@@ -1,4 +1,4 @@
-"""Summarizes what the size of a cluster costs each member. `make sim-scale` measures much more."""
+"""Summarizes what the size of a cluster costs each member. `python -m lab scale` measures much more."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from lab.scale.members import measure_detection
 from lab.scale.ring import Shape, measure_ring
 
 
-# Large clusters get fewer repetitions than in `make sim-scale`, to fit into `make figures`.
+# Large clusters get fewer repetitions than in `python -m lab scale`, to fit into `make figures`.
 @mock.patch.multiple(scale_members, DEATHS_MIN=3, DEATHS_MEMBERS=1000, LEAVES=1, PEACE_S=10.0)
 @mock.patch.multiple(scale_ring, JOINS_MIN=1)
 def measure(members: int) -> dict[str, str]:

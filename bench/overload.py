@@ -1,6 +1,6 @@
 """Measures how a cluster behaves under overload.
 
-    python -m bench.overload [--storage rocksdb] [--seconds 15] [--times 3] [--keys-per-call 1] [--json FILE]
+    python -m bench overload [--storage rocksdb] [--seconds 15] [--times 3] [--keys-per-call 1] [--json FILE]
 
 Three nodes share one core, and the load generator has another. The load is open-loop: calls start at a fixed rate
 whether or not earlier ones have finished, as with many independent users. First the rate is stepped up until throughput

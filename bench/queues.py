@@ -1,7 +1,7 @@
 """Measures job queue throughput, compared with a Redis list (BLMOVE).
 
-    python -m bench.queues [--workers 1,8,32] [--seconds 5] [--json FILE]
-    python -m bench.queues --waiting 1000,1000000
+    python -m bench queues [--workers 1,8,32] [--seconds 5] [--json FILE]
+    python -m bench queues --waiting 1000,1000000
 
 The second form reports the CPU time per job, for the nodes and the worker together, with a backlog of that many jobs.
 

@@ -1,10 +1,10 @@
 """Measures the server CPU time of the Redis port: per job of each task queue, and per command in pipelines and by
 collection size.
 
-    python -m bench.redis_port [--jobs 200] [--programs rq,celery] [--sizes 1000,1000000] [--beside OTHER/src]
+    python -m bench redis [--jobs 200] [--programs rq,celery] [--sizes 1000,1000000] [--beside OTHER/src]
 
 Each job is enqueued and then run, and does no work. Our time is that of three RocksDB nodes and one port, above their
-idle time. Redis is one server that syncs each write, like the nodes. BullMQ needs NODE_PATH. `--beside` also runs the
+idle time. Redis is one server that syncs each write, like the nodes. `--beside` also runs the
 jobs on nodes from another version's source directory. `--docs` measures only the jobs.
 """
 
@@ -18,6 +18,7 @@ import os
 import random
 import socket
 import subprocess
+import sys
 import tempfile
 import threading
 import time
@@ -131,7 +132,8 @@ def run_arq(port: int, jobs: int) -> None:
 
 
 def run_bullmq(port: int, jobs: int) -> None:
-    subprocess.run(["node", "-e", BULLMQ, str(port), str(jobs)], check=True, timeout=LONGEST_S)
+    environment = {"NODE_PATH": f"{sys.prefix}/node_modules", **os.environ}
+    subprocess.run(["node", "-e", BULLMQ, str(port), str(jobs)], env=environment, check=True, timeout=LONGEST_S)
 
 
 PROGRAMS = {"rq": run_rq, "celery": run_celery, "dramatiq": run_dramatiq, "arq": run_arq, "bullmq": run_bullmq}

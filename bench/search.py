@@ -1,6 +1,6 @@
 """Compares vector search with Chroma, PostgreSQL with pgvector, and Redis vector sets, in one run.
 
-    make bench-search SERVERS=/opt/servers/bin ITEMS=8000
+    python -m bench search --servers dist/servers/bin --items 8000
 
 Every store gets the same items and queries, and uses its defaults, except that Redis also syncs each write, and that
 pgvector is set up for filters as its manual advises.

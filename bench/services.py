@@ -1,6 +1,6 @@
 """Measures the `agi.core.dht.cognitive` services on three nodes, one of which is killed.
 
-    python -m bench.services [--rounds 5] [--seconds 5] [--clients 1] [--json FILE]
+    python -m bench services [--rounds 5] [--seconds 5] [--clients 1] [--json FILE]
 
 One caller: session appends are interleaved with 100-byte compare-and-sets, and reads of the latest 20 turns with plain
 reads, so that all see the same machine load. The report shows the medians, and the medians of the per-round ratios.

@@ -1,6 +1,6 @@
 """Measures what it costs to restart, grow, shrink, heal, scan and empty a cluster, on real processes.
 
-    python -m bench.streaming [--keys 1000000] [--steps join,leave] [--baseline OLD/src] [--callers 4] [--folder DIR]
+    python -m bench streaming [--keys 1000000] [--steps join,leave] [--baseline OLD/src] [--callers 4] [--folder DIR]
 
 Each line has a step's wall time until the cluster is healthy, the CPU time of all nodes per key that the step concerns,
 and the bytes that they read through system calls. CPU time includes the work that follows, such as compactions and

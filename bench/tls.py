@@ -1,6 +1,6 @@
 """Measures the cost of mutual TLS (throughput with and without it) and of permission checks.
 
-    python -m bench.tls [--rounds 5] [--seconds 1] [--json FILE]
+    python -m bench tls [--rounds 5] [--seconds 1] [--json FILE]
 
 Two three-node clusters run concurrently, and rounds alternate between them because the speed of a shared machine
 drifts. Clients use TCP. The calls are half puts and half gets of 100 bytes.

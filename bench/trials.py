@@ -1,6 +1,6 @@
 """Compares the time per Optuna trial with the journal in a cluster and in a local file, alternating between the two.
 
-It needs the `optuna` extra: python -m bench.trials [--rounds 10] [--trials 20]
+It needs the `optuna` extra: python -m bench trials [--rounds 10] [--trials 20]
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Measures the CPU time of gets and puts across ordinary variations, to find the ones that leave the fast path.
 
-    python -m bench.variations [--rounds 5] [--seconds 0.1] [--only TTL,TLS] [--docs ROOT]
+    python -m bench variations [--rounds 5] [--seconds 0.1] [--only TTL,TLS] [--docs ROOT]
 
 A cell is the CPU time of the client and all nodes per call. Each variation alternates with the plain case (three nodes
 on RocksDB, TCP, 100-byte values), because the speed of a machine drifts. Each sample takes a fixed time, so a run takes

@@ -1,4 +1,4 @@
-"""Measures the latency and CPU cost of delivering a change to many watchers: `make bench-watch`.
+"""Measures the latency and CPU cost of delivering a change to many watchers.
 
 It runs three in-memory nodes, and clients in a few processes. Each client watches one prefix, like an independent
 agent. The CPU times are valid on a busy machine too, but the latencies only on an idle one.

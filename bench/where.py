@@ -1,6 +1,6 @@
 """Measures the CPU time of an operation, by part of the code, for a client and its nodes.
 
-    python -m bench.where [--storage memory,rocksdb] [--seconds 6] [--json FILE]
+    python -m bench profile [--storage memory,rocksdb] [--seconds 6] [--json FILE]
 
 There are three nodes with N=3, QUORUM and 100-byte values, over TCP on loopback. The workloads are half puts and half
 gets, and conditional puts. During each, py-spy samples the client and one node, since the nodes share the work
@@ -113,7 +113,7 @@ async def sampled(pid: int, seconds: float, directory: Path) -> Counter[str]:
     raw = directory / f"{pid}.raw"
     spy = shutil.which("py-spy", path=f"{Path(sys.executable).parent}:{os.environ['PATH']}")
     if spy is None:
-        raise SystemExit("py-spy is not installed: `make profile` does so, or pip install py-spy")
+        raise SystemExit("py-spy is not installed: `make bench-setup` does so, or pip install py-spy")
     words = [spy, "record", "--pid", str(pid), "--rate", str(RATE), "--duration", f"{max(1, round(seconds))}"]
     process = await asyncio.create_subprocess_exec(
         *words, "--format", "raw", "--full-filenames", "--output", str(raw), "--nonblocking",
@@ -182,7 +182,7 @@ def main() -> None:
     parser.add_argument("--json", type=Path)
     given = parser.parse_args()
     found = {storage: uvloop.run(profile(storage, given.seconds)) for storage in given.storage.split(",")}
-    lines = [provenance(), "", "`make profile` runs three nodes and their client, which share the processors.", ""]
+    lines = [provenance(), "", "The profile runs three nodes and their client, which share the processors.", ""]
     for storage, rows in found.items():
         lines += [f"### {'RocksDB, `wal_sync: group`' if storage == 'rocksdb' else 'Memory'}", "", *table(rows), ""]
     text = "\n".join(lines)

@@ -1,10 +1,11 @@
 """Simulated jobs that meet at barriers, with a model of their guarantees. Run it for the cost by the number of ranks:
 
-python -m lab.barriers 128 8192
+python -m lab barriers 128 8192
 """
 
 from __future__ import annotations
 
+import argparse
 import asyncio
 import sys
 from collections import Counter, defaultdict
@@ -132,6 +133,8 @@ async def cost(sim: Simulation, size: int, nodes: int = 16) -> Cost:
 
 
 if __name__ == "__main__":
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("ranks", nargs="+", type=int)
     with quiet_logs():
-        for count in map(int, sys.argv[1:]):
+        for count in parser.parse_args().ranks:
             sys.stdout.write(f"{count} ranks: {run_simulation(partial(cost, size=count), seed=1).value}\n")

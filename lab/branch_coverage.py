@@ -1,6 +1,6 @@
 """Measures which branches of the core packages the simulation reaches, without any other test.
 
-python -m lab.branch_coverage --seeds 20 --swarm-seeds 180
+python -m lab coverage --seeds 20 --swarm-seeds 180
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ SOURCE = Path(__file__).parents[1] / "src/agi/core/dht"
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog="python -m lab.branch_coverage", description=__doc__.split("\n")[0])
+    parser = argparse.ArgumentParser(prog="python -m lab coverage", description=__doc__.split("\n")[0])
     parser.add_argument("--seeds", type=int, default=20, help="seeds of all seven clusters")
     parser.add_argument("--swarm-seeds", type=int, default=180, help="further seeds of the swarm alone")
     parser.add_argument("--report", type=Path, default=Path("dist/sim-coverage"), help="directory for the details")

@@ -139,7 +139,7 @@ class ProgramsRun:
     """
 
     about: ClassVar[str]
-    """The feature's name, as used in titles and in the arguments of `make sim`."""
+    """The feature's name, as used in titles."""
     profiles: ClassVar[dict[Profile, int]]
     """The fault profiles and their relative frequencies."""
     limit_s: ClassVar[float] = 400.0
@@ -163,7 +163,7 @@ class ProgramsRun:
     ) -> Report:
         profile = profile or random.Random(f"{seed}/about").choices([*cls.profiles], [*cls.profiles.values()])[0]
         scenario = node_faults_only(cls.draw(seed, profile, turn))
-        report = Report(seed, f"{cls.about}, {scenario}", str(scenario.plan), f"{seed} {cls.about.upper()}=1")
+        report = Report(seed, f"{cls.about}, {scenario}", str(scenario.plan))
         return guarded(report, lambda sim: cls(sim, scenario, report).run(), cls.limit_s, trace_path)
 
     @classmethod

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from dataclasses import dataclass, field
+from dataclasses import KW_ONLY, dataclass, field
 
 from agi.core.dht.testing.checks import Finding
 
@@ -37,7 +37,7 @@ class Report:
 
     Attributes:
         title, plan: the generated scenario.
-        replay: the `make sim` arguments that replay it.
+        replay: the command that repeats the run, if `lab.run` started it.
         counts: number of events by name, including those in MUST_HAPPEN.
         hash: the trace hash, or "" if the simulation failed.
     """
@@ -45,12 +45,13 @@ class Report:
     seed: int
     title: str
     plan: str
-    replay: str
+    _: KW_ONLY
     findings: list[Finding] = field(default_factory=list)
     counts: Counter[str] = field(default_factory=Counter)
     hash: str = ""
     time_s: float = 0.0
     steps: int = 0
+    replay: str = ""
 
     @property
     def line(self) -> str:

@@ -1,10 +1,10 @@
 """Runs seeds of the cluster simulation from the command line.
 
-    python -m lab.run --seeds 1000                many seeds, on all processors
-    python -m lab.run --seed 42                   one seed, with all events
-    python -m lab.run --seed 42 --trace t.txt     also writes its trace as text, to read or to compare
-    python -m lab.run --profile churn --turn lag  only clusters of one kind
-    python -m lab.run --swarm --seeds 200         only the swarm, or the workload of another such option
+    python -m lab sim --seeds 1000                many seeds, on all processors
+    python -m lab sim --seed 42                   one seed, with all events
+    python -m lab sim --seed 42 --trace t.txt     also writes its trace as text, to read or to compare
+    python -m lab sim --profile churn --turn lag  only clusters of one kind
+    python -m lab sim --swarm --seeds 200         only the swarm, or the workload of another such option
 
 Each seed runs these clusters: the main workload (lab/seed.py), the swarm (lab/swarm/), and from lab/workloads/ a
 bootstrap, transactions, one-round commits, a job queue, submitted jobs, graphs of jobs, maps, a queue program,
@@ -40,6 +40,7 @@ from lab.workloads.snapshots import run_snapshots
 from lab.workloads.submitted_jobs import run_submitted
 from lab.workloads.transactions import run_transactions
 
+COMMAND = "python -m lab sim"
 WORKER_SEEDS = 100
 """Each worker process is replaced after this many seeds."""
 WORKLOADS: dict[str, tuple[Callable[..., Report], str]] = {
@@ -66,7 +67,12 @@ def run_one(
     """Runs one workload of a seed, or the main one if `workload` is empty."""
     options = {name: value for name, value in {"profile": profile, "turn": turn}.items() if value is not None}
     run = WORKLOADS[workload][0] if workload else run_seed
-    return run(seed, trace_path=trace_path, **options)  # type: ignore[arg-type]  # Each option has its own type.
+    report = run(seed, trace_path=trace_path, **options)  # type: ignore[arg-type]  # Each option has its own type.
+    flags = [f"--{name} {value}" for name, value in {"seed": seed, **options}.items()]
+    if workload:
+        flags.append(f"--{workload}")
+    report.replay = " ".join([COMMAND, *flags])
+    return report
 
 
 def run_all(seed: int, profile: Profile | None = None, turn: Turn | None = None, workload: str = "") -> list[Report]:
@@ -95,9 +101,9 @@ def missing(counts: Counter[str], seeds: int) -> list[str]:
 
 
 def main(argv: list[str] | None = None) -> int:
-    parser = argparse.ArgumentParser(prog="python -m lab.run", description=__doc__.split("\n")[0])
+    parser = argparse.ArgumentParser(prog=COMMAND, description=__doc__.split("\n")[0])
     what = parser.add_mutually_exclusive_group()
-    what.add_argument("--seeds", type=int, metavar="N", default=200, help="run N seeds (default 200)")
+    what.add_argument("--seeds", type=int, metavar="N", default=1000, help="run N seeds (default 1000)")
     what.add_argument("--seed", type=int, metavar="K", help="run one seed and show it in full")
     parser.add_argument("--first", type=int, default=1, help="the first of the N seeds (default 1)")
     parser.add_argument("--jobs", type=int, default=os.cpu_count() or 1, help="processes (default: all processors)")
@@ -145,17 +151,11 @@ def _run_many(seeds: Sequence[int], jobs: int, profile: Profile | None, turn: Tu
     _say(f"\n{len(seeds)} seeds in {elapsed_s:.1f} s: {len(seeds) / elapsed_s:.1f} a second, {jobs} processes")
     _say("in all: " + ", ".join(f"{count} {name}" for name, count in counts.items()))
     for report in failed:
-        _say(f"FAILED: {report.findings[0].check}; replay it with {_replay(report, profile, turn)}")
+        _say(f"FAILED: {report.findings[0].check}; replay it with `{report.replay}`")
     lacking = missing(counts, len(seeds)) if profile is None and not workload else []
     if lacking:
         _say(f"FAILED: the run tested too little, since these never happened: {', '.join(lacking)}")
     return 1 if failed or lacking else 0
-
-
-def _replay(report: Report, profile: Profile | None, turn: Turn | None) -> str:
-    chosen = f" PROFILE={profile}" if profile is not None else ""
-    chosen += f" TURN={turn}" if turn is not None else ""
-    return f"`make sim SEED={report.replay}{chosen}`"
 
 
 def _say(text: str) -> None:

@@ -1,15 +1,15 @@
-# Prints the targets in the Makefile's sections named `wanted`, with their descriptions wrapped at 80 columns.
-/^##@ / { section = tolower($2) }
+# Prints the Makefile's targets by section, with their descriptions wrapped at 80 columns. `only` may name some targets.
+/^##@ / && !only { print "\n" $2 }
 
-section == wanted && /^[a-z-]+:.*## / {
-  found = 1
+/^[a-z-]+:.*## / {
   split($0, part, /:.*## /)
-  line = sprintf("%-19s", part[1])
+  if (only && !index(" " only " ", " " part[1] " ")) next
+  line = sprintf("  %-19s", part[1])
   count = split(part[2], words, " ")
   for (at = 1; at <= count; at++) {
     if (length(line) + length(words[at]) >= 80) {
       print line
-      line = sprintf("%19s", "")
+      line = sprintf("%21s", "")
     }
     line = line " " words[at]
   }
@@ -17,8 +17,7 @@ section == wanted && /^[a-z-]+:.*## / {
 }
 
 END {
-  if (!found) {
-    print "the topic must be one that `make help` lists; got " wanted >"/dev/stderr"
-    exit 1
-  }
+  print ""
+  if (only) print "`make help-all` lists every target."
+  print "In .venv, `python -m lab` and `python -m bench` list more programs."
 }

@@ -78,6 +78,8 @@ def test_the_targets_that_ci_leaves_out_name_existing_tests():
     commands = subprocess.check_output(dry_run, cwd=root, text=True, timeout=120)
 
     paths = re.findall(r"[ @](tests/\S+)", commands)
+    listed = "".join((root / path).read_text() for path in paths if path.endswith(".txt"))
+    paths += re.findall(r"tests/\S+\.py|^tests/\S+", listed, re.M)
     assert len(paths) > 20
     assert [path for path in paths if not (root / path).exists()] == []
 

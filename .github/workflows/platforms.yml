@@ -48,10 +48,7 @@ jobs:
       - name: Run the README's programs and the everyday steps
         run: python -m pytest -n 0 --timeout 600 tests/core/dht/end_to_end/test_laptop*.py tests/core/dht/system
       - name: Run the quick tests
-        run: |
-          python -m pytest -n auto -m "not heavy" @tests/quick.txt tests/core/dht/integrations \
-            tests/core/dht/security/test_{audited_access,certificate_authority,renewal}.py \
-            tests/core/dht/storage/test_{encryption,key_filter,missing_files,read_ahead,record_cache,retire,rocksdb_scan,sync_thread}.py
+        run: python -m pytest -n auto -m "not heavy" @tests/quick.txt @tests/laptop.txt
       - name: Run the integrations
         run: |
           python -m pip install --only-binary :all: "$(echo dist/*.whl)[search,langgraph,langchain,joblib,optuna]"

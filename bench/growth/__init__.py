@@ -1,6 +1,6 @@
 """Scalability benchmark: varies nodes, replicas, keys, value size and callers, one at a time around a baseline.
 
-    python -m bench.growth [--dimensions nodes,keys] [--keys-max 10000000] [--quick] [--json FILE] [--docs FILE]
+    python -m bench growth [--dimensions nodes,keys] [--keys-max 10000000] [--quick] [--json FILE] [--docs FILE]
 
 | module | task |
 |---|---|

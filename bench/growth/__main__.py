@@ -30,7 +30,7 @@ FULL_BUDGET_S = 8 * 3600.0
 
 def main() -> None:
     parser = argparse.ArgumentParser(
-        prog="python -m bench.growth",
+        prog="python -m bench growth",
         description="Throughput, latency, CPU, memory, disk and start-up as work grows, compared with cost models.",
     )
     parser.add_argument("--dimensions", default=",".join(DIMENSIONS), help="what to vary, out of %(default)s")
@@ -97,7 +97,8 @@ def _say(text: str) -> None:
     print(text, file=sys.stderr, flush=True)
 
 
-try:
-    main()
-except asyncio.CancelledError:
-    sys.exit("stopped")
+if __name__ == "__main__":
+    try:
+        main()
+    except asyncio.CancelledError:
+        sys.exit("stopped")

@@ -73,7 +73,7 @@ async def run(
     base = scope.base
     results = Results(
         provenance=await asyncio.to_thread(provenance),
-        command=shlex.join(["python", "-m", "bench.growth", *sys.argv[1:]]),
+        command=shlex.join(["python", "-m", "bench", "growth", *sys.argv[1:]]),
         load=round(os.getloadavg()[0], 1),
         quick=scope.quick,
         seconds=scope.seconds,

@@ -1,6 +1,6 @@
 """Compares the cluster with similar systems ("peers"), running the same workloads through each one's Python client.
 
-    python -m bench.peers [--quick] [--peers NAME,NAME] [--rounds 5] [--seconds 1] [--bare PROGRAM] [--json FILE]
+    python -m bench peers [--quick] [--peers NAME,NAME] [--rounds 5] [--seconds 1] [--bare PROGRAM] [--json FILE]
 
 `base` defines a peer, and `systems/` has a module for each system. `loads` runs and measures the workloads, `runner`
 runs the rounds, and `report` and `plots` present the results.

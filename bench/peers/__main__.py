@@ -41,7 +41,7 @@ FULL_KEYS = 10_000
 
 def main() -> None:
     parser = argparse.ArgumentParser(
-        prog="python -m bench.peers", description="Compares the cluster with similar systems."
+        prog="python -m bench peers", description="Compares the cluster with similar systems."
     )
     names = [peer.facts.name for peer in PEERS]
     parser.add_argument("--quick", action="store_true", help="fewer cells, at most 8 minutes")
@@ -105,11 +105,11 @@ def _run(parser: argparse.ArgumentParser, options: argparse.Namespace) -> Result
 
 def _command(options: argparse.Namespace) -> str:
     """Returns the command as typed, without the paths of this machine."""
-    parts = ["make bench-peers", "QUICK=1" if options.quick else ""]
+    parts = ["python -m bench peers", "--quick" if options.quick else ""]
     for name in ("peers", "rounds", "seconds"):
         value = getattr(options, name)
-        parts.append(f"{name.upper()}={value}" if value else "")
-    parts.append("BARE=..." if options.bare else "")
+        parts.append(f"--{name} {value}" if value else "")
+    parts.append("--bare ..." if options.bare else "")
     return " ".join(part for part in parts if part)
 
 
@@ -117,7 +117,8 @@ def _say(text: str) -> None:
     print(text, file=sys.stderr, flush=True)
 
 
-try:
-    main()
-except asyncio.CancelledError:
-    sys.exit("stopped")
+if __name__ == "__main__":
+    try:
+        main()
+    except asyncio.CancelledError:
+        sys.exit("stopped")

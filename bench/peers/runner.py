@@ -42,7 +42,7 @@ class Options:
     beyond the limit."""
     turn_max_s: float
     bare: Path | None = None
-    command: str = "make bench-peers"
+    command: str = "python -m bench peers"
     say: Callable[[str], None] = lambda _: None
 
 

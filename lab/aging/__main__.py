@@ -18,7 +18,7 @@ def say(line: str) -> None:
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    parser = argparse.ArgumentParser(prog="python -m lab.aging", description=__doc__)
+    parser = argparse.ArgumentParser(prog="python -m lab aging", description=__doc__)
     profiles = parser.add_subparsers(dest="profile", required=True)
     for name, default in simulated.PROFILES.items():
         command = profiles.add_parser(

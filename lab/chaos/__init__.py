@@ -17,5 +17,5 @@ changes.
 - lab/chaos/report.py: statistics, the summary table and the JSON event log
 - lab/chaos/run.py: the command line
 
-Run it with `make chaos CHAOS_SECONDS=180 SEED=7`.
+Run it with `python -m lab chaos --seconds 180 --seed 7`.
 """

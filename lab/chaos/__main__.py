@@ -1,4 +1,4 @@
-"""Entry point of `python -m lab.chaos` (lab/chaos/run.py)."""
+"""Entry point of `python -m lab chaos` (lab/chaos/run.py)."""
 
 import sys
 

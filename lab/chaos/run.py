@@ -1,4 +1,4 @@
-"""The command line for chaos tests: `python -m lab.chaos --seconds 120 --nodes 3,5 --seed 7`.
+"""The command line for chaos tests: `python -m lab chaos --seconds 120 --nodes 3,5 --seed 7`.
 
 Nodes and clients run in private namespaces (lab/chaos/network.py). With --no-network they run on loopback, without
 partitions, the full disk, power loss or clock skew. The exit code is 0 without violations, 1 with violations, and 2 if
@@ -276,7 +276,7 @@ def say(text: str) -> None:
 
 
 def parser() -> argparse.ArgumentParser:
-    made = argparse.ArgumentParser(prog="python -m lab.chaos", description=__doc__.split("\n")[0])
+    made = argparse.ArgumentParser(prog="python -m lab chaos", description=__doc__.split("\n")[0])
     made.add_argument("--seconds", type=float, default=SECONDS, help=f"how long faults happen (default {SECONDS:g})")
     made.add_argument(
         "--nodes", default=NODES, help=f"nodes at the start; each of several numbers makes a run (default {NODES})"

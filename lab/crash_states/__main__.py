@@ -1,8 +1,8 @@
 """Opens the directories that a power loss could leave during each workload. Exits with 1 if a state fails.
 
-    python -m lab.crash_states                                    # all ext4/XFS states of all workloads
-    python -m lab.crash_states reopen --states 50                 # a sample that starts with every kind of damage
-    python -m lab.crash_states puts --without-syncs 'values-.*'   # must fail, which tests the tool
+    python -m lab crash-states                                    # all ext4/XFS states of all workloads
+    python -m lab crash-states reopen --states 50                 # a sample that starts with every kind of damage
+    python -m lab crash-states puts --without-syncs 'values-.*'   # must fail, which tests the tool
 
 It needs Linux and a C compiler, but not root. It works below CRASH_STATES_DIR, or by default in shared memory.
 """
@@ -36,7 +36,7 @@ ALL_TIERS = "all"
 
 def parse_options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(
-        prog="python -m lab.crash_states", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+        prog="python -m lab crash-states", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("workloads", nargs="*", metavar="WORKLOAD", help=f"default: all of {', '.join(NAMES)}")
     parser.add_argument("--states", type=int, metavar="N", help="check at most this many states of each workload")

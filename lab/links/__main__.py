@@ -14,6 +14,8 @@ from lab.links.measure import Measurement, measure
 from lab.workers import in_processes
 
 CELLS_PER_PROCESS = 40
+ALLOCATOR = {"MALLOC_MMAP_THRESHOLD_": "33554432", "MALLOC_TRIM_THRESHOLD_": "2000000000"}
+"""For the workers. With glibc's defaults, page faults on the large values would take most of the time."""
 
 
 def main() -> int:
@@ -25,6 +27,7 @@ def main() -> int:
     parser.add_argument("--jobs", type=int, default=os.cpu_count())
     parser.add_argument("--trace", action="store_true", help="print every message")
     given = parser.parse_args()
+    os.environ.update(ALLOCATOR)
 
     cells = [cell for cell in all_cells() if cell.call in given.calls and cell.is_standard == (not given.others)]
     if given.others:

@@ -1,6 +1,6 @@
 """Explores every interleaving of a small model of the one-round commit (X19 to X23).
 
-    python -m lab.models.commit_model [FAULTS]
+    python -m lab commit-model [FAULTS]
 
 The keys' states change through the real rules in protocol/registers/. The model replaces the drivers and Paxos:
 
@@ -15,6 +15,7 @@ later round and every direct read of its keys must show it.
 
 from __future__ import annotations
 
+import argparse
 import sys
 from collections import deque
 from collections.abc import Iterator
@@ -430,5 +431,7 @@ def _proposal(transfer: Transfer, records: tuple[bytes, ...]) -> tuple[bytes, ..
 TWO_TRANSFERS = [Transfer(b"1", (0, 1)), Transfer(b"2", (0, 1))]
 
 if __name__ == "__main__":
-    count = Model(2, TWO_TRANSFERS, has_writer=True).explore(int(sys.argv[1]) if sys.argv[1:] else 0)
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("faults", nargs="?", type=int, default=0)
+    count = Model(2, TWO_TRANSFERS, has_writer=True).explore(parser.parse_args().faults)
     sys.stdout.write(f"{count} states, and no violation\n")

@@ -1,6 +1,6 @@
 """Checks every short sequence of consensus rounds on one key for an operation that takes effect twice.
 
-    python -m lab.models.exactly_once [--fewer-rounds N]
+    python -m lab exactly-once [--fewer-rounds N]
 
 The search is breadth-first, and runs the real `Proposal`, `apply`, `Lineage` and `SoleWriter`. It models the rest:
 

@@ -10,7 +10,7 @@ from lab.ranks.program import STEPS
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog="python -m lab.ranks", description=__doc__)
+    parser = argparse.ArgumentParser(prog="python -m lab ranks", description=__doc__)
     parser.add_argument("ranks", type=int)
     parser.add_argument("--steps", nargs="+", choices=STEPS, default=list(STEPS))
     parser.add_argument("--real", action="store_true", help="use processes, and the cluster in AGI_DHT_CONNECT")
@@ -48,4 +48,5 @@ def main() -> int:
     return int(bool(errors or wrong))
 
 
-sys.exit(main())
+if __name__ == "__main__":
+    sys.exit(main())

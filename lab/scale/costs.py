@@ -1,6 +1,6 @@
 """Counts the messages and disk syncs of each basic operation in virtual time, where the counts repeat exactly.
 
-    python -m lab.scale.costs
+    python -m lab costs
 
 One caller repeats an operation with a short pause, and one idle worker serves its jobs. Messages are those between all
 processes, apart from membership and repair, and syncs are those of all nodes together.
@@ -8,6 +8,7 @@ processes, apart from membership and repair, and syncs are those of all nodes to
 
 from __future__ import annotations
 
+import argparse
 import asyncio
 import sys
 from collections import Counter
@@ -135,4 +136,5 @@ def table() -> str:
 
 
 if __name__ == "__main__":
+    argparse.ArgumentParser(description=__doc__).parse_args()
     sys.stdout.write(table())

@@ -1,6 +1,6 @@
 """Counts how the cost of each call, and of forming, idling and joining, grows with the number of nodes.
 
-    python -m lab.scale.growth [SIZE ...]
+    python -m lab growth [SIZE ...]
 
 Whole nodes run with the default settings in virtual time. A call's counts are totals over the cluster, without the
 background traffic. Rows marked "per node" have the bytes of the busiest node, and otherwise means. Keepalives are not
@@ -9,6 +9,7 @@ counted. A row's name lists the public methods that it stands for, and those wit
 
 from __future__ import annotations
 
+import argparse
 import asyncio
 import contextlib
 import io
@@ -470,4 +471,6 @@ def table(costs: dict[int, dict[str, Cost]]) -> str:
 
 
 if __name__ == "__main__":
-    sys.stdout.write(table(measure([int(word) for word in sys.argv[1:]] or SIZES)))
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("sizes", nargs="*", type=int, default=SIZES, help="numbers of nodes")
+    sys.stdout.write(table(measure(parser.parse_args().sizes)))

@@ -1,10 +1,11 @@
 """Prints the simulated time and messages of campaigns and pipelines on three nodes, where jobs take no time.
 
-python -m lab.scale.job_graphs
+python -m lab job-graphs
 """
 
 from __future__ import annotations
 
+import argparse
 import asyncio
 import contextlib
 import sys
@@ -88,5 +89,6 @@ async def measure(sim: Simulation) -> None:
 
 
 if __name__ == "__main__":
+    argparse.ArgumentParser(description=__doc__).parse_args()
     with quiet_logs():
         run_simulation(measure, seed=1, limit_s=600, steps_max=100_000_000)

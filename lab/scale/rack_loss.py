@@ -1,6 +1,6 @@
 """Forms a large cluster of whole simulated nodes, serves a checked workload, loses a rack and heals.
 
-    python -m lab.scale.rack_loss [--nodes 256] [--racks 16] [--seed 1]
+    python -m lab rack-loss [--nodes 256] [--racks 16] [--seed 1]
 
 The nodes have the default settings. The calls and their model are those of the swarm (lab/swarm/). CPU time does not
 advance the virtual clock, so overload is not simulated.
@@ -117,7 +117,7 @@ def run_rack_loss(nodes: int, racks: int, seed: int, say: Callable[[str], object
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog="python -m lab.scale.rack_loss", description=__doc__.split("\n")[0])
+    parser = argparse.ArgumentParser(prog="python -m lab rack-loss", description=__doc__.split("\n")[0])
     for name, default in (("--nodes", 256), ("--racks", 16), ("--seed", 1)):
         parser.add_argument(name, type=int, default=default)
     given = parser.parse_args()

@@ -1,8 +1,8 @@
 """Measures failure detection, the topology and the ring for clusters too large to run for real: 10 to 5000 members.
 
-    python -m lab.scale.run                                  10, 100, 1000, 5000 (`make sim-scale`)
-    python -m lab.scale.run --sizes 10,100 --result r.json   other sizes, with the results as JSON
-    python -m lab.scale.run --read r.json --plots DIR        table and plots from stored results
+    python -m lab scale                                  10, 100, 1000, 5000
+    python -m lab scale --sizes 10,100 --result r.json   other sizes, with the results as JSON
+    python -m lab scale --read r.json --plots DIR        table and plots from stored results
 
 lab/scale/members.py measures detection time, gossip, traffic and stalls in virtual time, so a seed gives the same
 results on every machine. lab/scale/ring.py measures the ring and the topology, and its timings depend on the machine.
@@ -241,7 +241,7 @@ def _sizes(text: str) -> list[int]:
 
 
 def main(argv: list[str] | None = None) -> int:
-    parser = argparse.ArgumentParser(prog="python -m lab.scale.run", description=__doc__.split("\n")[0])
+    parser = argparse.ArgumentParser(prog="python -m lab scale", description=__doc__.split("\n")[0])
     parser.add_argument(
         "--sizes", type=_sizes, default=list(SIZES), help=f"members, each {MEMBERS_MIN} to {MEMBERS_MAX}"
     )

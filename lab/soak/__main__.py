@@ -15,7 +15,7 @@ from lab.soak.run import Soak
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    parser = argparse.ArgumentParser(prog="python -m lab.soak", description=__doc__)
+    parser = argparse.ArgumentParser(prog="python -m lab soak", description=__doc__)
     parser.add_argument("--nodes", type=int, default=3, help="0 for local mode")
     parser.add_argument("--seconds", type=float, default=120.0)
     parser.add_argument("--keys", type=int, default=4000, help="the number of shared keys")

@@ -77,7 +77,7 @@ def run_formation(seed: int, *, trace_path: Path | None = None) -> Report:
     title = f"seed {seed}: formation of {len(plan.scenario.nodes)} nodes"
     title += " of one name" if plan.service else ""
     title += ", disks may be lost" if plan.wipe_chance else ""
-    report = Report(seed, title, str(plan.scenario.plan), f"{seed} FORMATION=1")
+    report = Report(seed, title, str(plan.scenario.plan))
     return guarded(report, lambda sim: _run(sim, plan, report), LIMIT_S, trace_path)
 
 

@@ -1,10 +1,11 @@
 """The main simulation workload, made dense in full disks, deletes, garbage collection and late repairs (G5 to G7).
 
-python -m lab.workloads.full_replicas FIRST COUNT
+python -m lab full-replicas FIRST COUNT
 """
 
 from __future__ import annotations
 
+import argparse
 import asyncio
 import random
 import sys
@@ -150,4 +151,7 @@ def main(first: int, count: int) -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(main(*map(int, sys.argv[1:])))
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("first", type=int, help="the first seed")
+    parser.add_argument("count", type=int, help="the number of seeds")
+    sys.exit(main(**vars(parser.parse_args())))

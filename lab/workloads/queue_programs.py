@@ -536,7 +536,7 @@ class QueueProgram:
 
 def run_program(seed: int, features: Collection[str] | None = None, *, trace_path: Path | None = None) -> Report:
     """Runs the program of a seed. `features` replaces the seed's own choice."""
-    report = Report(seed, "", "", f"{seed} PROGRAMS=1")
+    report = Report(seed, "", "")
 
     async def main(sim: Simulation) -> None:
         rng = sim.stream("features")

@@ -228,7 +228,7 @@ class _Writer:
 
 def run_routes(seed: int, trace_path: Path | None = None) -> Report:
     nodes = (3, 1, 3, 5)[seed % 4]
-    report = Report(seed, f"seed {seed}, routes, cluster of {nodes}", "", replay=f"SEED={seed} ROUTES=1")
+    report = Report(seed, f"seed {seed}, routes, cluster of {nodes}", "")
 
     async def main(sim: Simulation) -> None:
         async def write(name: str, client: DHTClient) -> None:

@@ -1,10 +1,11 @@
 """Measures the latency of calls while one of three nodes is sick, in virtual time.
 
-python -m lab.workloads.sick_nodes
+python -m lab sick-nodes
 """
 
 from __future__ import annotations
 
+import argparse
 import asyncio
 import random
 import statistics
@@ -116,6 +117,7 @@ def mean_latencies(fault: str, node: str, seed: int = 1) -> dict[str, float]:
 
 
 if __name__ == "__main__":
+    argparse.ArgumentParser(description=__doc__).parse_args()
     for sick in (OTHER, COORDINATOR):
         for kind in FAULTS:
             figures = ", ".join(f"{call} {1000 * mean:.1f}" for call, mean in mean_latencies(kind, sick).items())

@@ -477,6 +477,7 @@ def test_the_readme_compares_with_every_documented_peer_that_syncs() -> None:
 def test_every_benchmark_states_its_version_and_machine() -> None:
     assert re.fullmatch(r"Measured with version \d+\.\d+\.\d+\S* on [\d-]+: \d+ x .*Python 3.*ms\.", provenance())
     parts = {
+        "__main__",
         "machine",
         "bare_quorum",
         "bytecodes",

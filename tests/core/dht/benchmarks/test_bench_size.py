@@ -1,4 +1,4 @@
-"""A tiny run of `make bench-size`."""
+"""A tiny run of `python -m bench size`."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ TINY = "--keys 3000 --large-gib 0.003 --writes-per-s 100 --set hints.bytes_max_m
 
 
 def bench_size(folder, options):
-    command = [sys.executable, "-m", "bench.size", "--folder", folder, *options.split()]
+    command = [sys.executable, "-m", "bench", "size", "--folder", folder, *options.split()]
     return subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=280)
 
 

@@ -29,7 +29,7 @@ def test_every_block_was_measured_with_this_minor_version() -> None:
     assert current is not None
     stale = {block[1] for _, block in pages.blocks(pages.ROOT) if _minor_version(block[2]) != current}
     names = [name for name, benchmark in figures.BENCHMARKS.items() if stale.intersection(benchmark.blocks)]
-    assert not stale, f"run `make figures ONLY={','.join(names)}` on an idle machine"
+    assert not stale, f"run `make figures ARGS=--only={','.join(names)}` on an idle machine"
 
 
 def test_every_block_comes_from_the_same_processor() -> None:
@@ -77,5 +77,5 @@ def test_a_failed_benchmark_fails_the_run_but_not_the_others(
     benchmarks = {name: figures.Benchmark(name, "", "", (), 0.1 if name == "hangs" else 60) for name in programs}
     assert figures.run_all(benchmarks, tmp_path, smoke=False) == 1
     assert (tmp_path / "ran").exists()
-    assert "make figures ONLY=fails,hangs\n" in capsys.readouterr().out
+    assert "make figures ARGS=--only=fails,hangs\n" in capsys.readouterr().out
     assert figures.run_all({"works": benchmarks["works"]}, tmp_path, smoke=False) == 0

@@ -233,7 +233,7 @@ def _results(put_us: float = 100.0) -> Results:
     base = scoped.base
     return Results(
         "Measured with version 1.2.3 on 2026-01-01: 2 x a processor; 4 GiB of memory.",
-        "python -m bench.growth",
+        "python -m bench growth",
         0.5,
         True,
         0.4,

@@ -73,7 +73,7 @@ async def test_load_benchmark_reports_keys_cpu_and_memory_per_stage() -> None:
 def test_load_table_shows_costs_and_skipped_systems() -> None:
     stages = [load.Stage(1000, 20.0, 5.0, 1.0, 90), load.Stage(3000, 30.0, 20.0, 2.0, 1100)]
     loads = load.Loads(
-        "make bench-load", "Measured on a machine.", 0.5, {"a": stages}, {"a": "synced"}, {"b": "no program"}
+        "python -m bench load", "Measured on a machine.", 0.5, {"a": stages}, {"a": "synced"}, {"b": "no program"}
     )
     said = load.text(loads)
     assert "| a | synced | 25 | 50 | 2.00 | 1,100 |" in said

@@ -1,4 +1,4 @@
-"""`make run` and `make bench` as a new user runs them: their output, exit and cleanup."""
+"""`make run` and `python -m bench throughput` as a new user runs them: their output, exit and cleanup."""
 
 from __future__ import annotations
 
@@ -148,13 +148,13 @@ async def test_bench_compares_with_a_reference_program(tmp_path: Path, monkeypat
     reference.write_text(f"print({json.dumps(json.dumps(sections))})")
     monkeypatch.setenv("PYTHONPATH", str(ROOT))
     arguments = ["--rounds", "1", "--seconds", "0.2", "--storage", "memory", "--json", str(tmp_path / "out.json")]
-    process = await _start(tmp_path, "-m", "bench.limit", *arguments, "--bare", str(reference))
+    process = await _start(tmp_path, "-m", "bench", "throughput", *arguments, "--bare", str(reference))
     out, err = await asyncio.wait_for(process.communicate(), WAIT_S)
     assert process.returncode == 0, err.decode()
     result = json.loads((tmp_path / "out.json").read_text())
     ours = result["memory"]["cluster"]["ops_per_s"]["32"][0]
     assert f"{ours / 1000:.2f}" in out.decode()
-    process = await _start(tmp_path, "-m", "bench.limit", *arguments)
+    process = await _start(tmp_path, "-m", "bench", "throughput", *arguments)
     out, _ = await asyncio.wait_for(process.communicate(), WAIT_S)
     assert process.returncode == 0
     assert out.decode().count("not measured") == 5

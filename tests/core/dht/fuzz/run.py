@@ -1,6 +1,6 @@
-"""Feeds every parser with mutated samples, and a node with absurd messages, for a while: make fuzz, SECONDS=n.
+"""Feeds every parser with mutated samples, and a node with absurd messages, for a while: `make fuzz`.
 
-A seed stands for CASES inputs of each. A failure is printed with its seed and the input. SEED=k replays it.
+A seed stands for CASES inputs of each. A failure is printed with its seed and the input. `--seed` replays it.
 """
 
 from __future__ import annotations

@@ -46,7 +46,7 @@ from agi.core.dht.testing.scenario import WIDE_KEYS, Turn, is_churn_seed
 from agi.core.dht.transport.base import Link
 from agi.core.dht.transport.handshake import new_hello
 from lab import run as command
-from lab.report import MUST_HAPPEN, RARE
+from lab.report import MUST_HAPPEN, RARE, Report
 from lab.seed import has_node_versions, run_seed
 from lab.workloads.formation import run_formation
 
@@ -80,13 +80,17 @@ ONE_OF_EACH = (
 """The default suite runs one mutant of each profile. `make test ALL=1` runs all of them."""
 
 
+def _two_runs(seed: int, **_: object) -> list[Report]:
+    return [command.run_one(seed, workload, None, None) for workload in ("", "formation")]
+
+
 @pytest.mark.heavy
 @pytest.mark.timeout(600)
 def test_no_seed_violates_a_guarantee() -> None:
     counts: Counter[str] = Counter()
     for seed in SEEDS:
-        for report in (run_seed(seed), run_formation(seed)):
-            assert not report.findings, f"make sim SEED={report.replay}\n{report}\n{report.plan}"
+        for report in _two_runs(seed):
+            assert not report.findings, f"{report.replay}\n{report}\n{report.plan}"
             counts.update(report.counts)
     assert [name for name in MUST_HAPPEN if not counts[name]] == []
     assert counts["acknowledged"] > 50 * len(SEEDS), "the clusters hardly did anything"
@@ -557,7 +561,7 @@ def test_one_seed_is_shown_with_its_plan_and_trace(tmp_path: Path, capsys: pytes
 @pytest.fixture
 def two_runs_a_seed(monkeypatch: pytest.MonkeyPatch) -> None:
     """Leaves out the programs, whose runs take most of the time."""
-    monkeypatch.setattr(command, "run_all", lambda seed, **_: [run_seed(seed), run_formation(seed)])
+    monkeypatch.setattr(command, "run_all", _two_runs)
 
 
 @pytest.mark.long
@@ -574,7 +578,7 @@ def test_many_seeds_print_totals_and_failures_print_a_replay_command(
     with mutant.plant():
         caught = next(seed for seed in range(2, 20) if run_seed(seed).findings)
         assert command.main(["--seeds", "1", "--first", str(caught), "--jobs", "1"]) == 1
-    assert f"replay it with `make sim SEED={caught}`" in capsys.readouterr().out
+    assert f"replay it with `python -m lab sim --seed {caught}`" in capsys.readouterr().out
 
 
 @pytest.mark.long

@@ -57,7 +57,7 @@ def test_a_bug_that_a_node_only_logs_is_a_finding(divisor: int, checks: set[str]
         sim.hosts["n2"].kill(power_loss=False)
         await asyncio.sleep(15)
 
-    report = guarded(Report(1, "", "", ""), body, 100, None)
+    report = guarded(Report(1, "", ""), body, 100, None)
     assert {finding.check for finding in report.findings} == checks
 
 

@@ -19,7 +19,7 @@ from lab.healthy import healthy_cluster, in_new_process
 
 FAST = [("put-shared", "hung", 3), ("put_many", "killed", 8), ("incr-hot", "peer-cut", 3), ("lock-shared", "hung", 3)]
 DIAGONAL = [(row, FAULTS[index % len(FAULTS)], (3, 8)[index // len(FAULTS) % 2]) for index, row in enumerate(ROWS)]
-"""Every row and every fault. `make sim-failover` runs all combinations."""
+"""Every row and every fault. `python -m lab failover` runs all combinations."""
 
 
 @pytest.mark.parametrize(

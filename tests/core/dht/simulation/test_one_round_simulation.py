@@ -20,7 +20,7 @@ MODELS = {
     "two transfers": (2, TWO_TRANSFERS, False, 0),
     "three keys": (3, [Transfer(b"1", (0, 1, 2))], False, 0),
 }
-"""The keys, transactions, single write and faults of each. `python -m lab.models.commit_model` combines them."""
+"""The keys, transactions, single write and faults of each. `python -m lab commit-model` combines them."""
 
 
 def explore(name: str) -> int:

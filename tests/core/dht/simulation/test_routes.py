@@ -22,7 +22,7 @@ from lab.workloads.routes import run_routes
 @pytest.mark.parametrize("seed", [pytest.param(0, marks=pytest.mark.smoke), *range(1, 6)])
 def test_every_route_keeps_the_meaning_of_a_write(seed):
     report = run_routes(seed)
-    assert not report.findings, report.replay
+    assert not report.findings, f"python -m lab sim --seed {seed} --routes"
     assert report.counts["puts by threads"] > report.counts["hand-overs"] > 0 < report.counts["calls given up"]
 
 
