@@ -15,7 +15,8 @@ from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
 from agi.core.dht.client import DHTClient
-from agi.core.dht.client.api.transactions import UNCOMMITTED, Transaction, begin_bulk, read_committed
+from agi.core.dht.client.api.transaction_runs import UNCOMMITTED
+from agi.core.dht.client.api.transactions import Transaction, begin_bulk, read_committed
 from agi.core.dht.errors import ClockSkew, DHTError, InvalidRequest, Unavailable, VersionConflict
 from agi.core.dht.protocol.formats.record import FLAGS, HELD
 from agi.core.dht.protocol.wire.messages import Op, OpResult

@@ -12,7 +12,7 @@ from cluster import Cluster
 from waiting import HANG_S, blocking_until
 
 from agi.core.dht import InvalidRequest
-from agi.core.dht.client.api import large_values, transactions
+from agi.core.dht.client.api import large_values, transaction_runs
 from lab.chunked import put_chunked
 
 STEP_BYTES = 300
@@ -191,13 +191,13 @@ def test_threads_read_and_write_in_one_transaction(client, pool):
 
 
 def test_a_write_that_overlaps_the_end_of_its_transaction_is_committed(client, pool, monkeypatch):
-    writable = transactions._writable
+    writable = transaction_runs._writable
     has_begun = threading.Event()
     calls = []
 
     def stall(key):
         has_begun.set()
-        blocking_until(lambda: calls and calls[0]._inner._over)
+        blocking_until(lambda: calls and calls[0]._inner._run.state is not transaction_runs.RunState.RUNNING)
         threading.Event().wait(0.05)  # A commit that does not wait has time to begin.
         return writable(key)
 
@@ -205,7 +205,7 @@ def test_a_write_that_overlaps_the_end_of_its_transaction_is_committed(client, p
         calls.extend([tx, pool.submit(tx.put, "late", b"value")])
         has_begun.wait(HANG_S)
 
-    monkeypatch.setattr(transactions, "_writable", stall)
+    monkeypatch.setattr(transaction_runs, "_writable", stall)
     client.transact(change)
 
     calls[1].result()

@@ -12,7 +12,7 @@ from collections.abc import AsyncIterator, Iterator
 import pytest
 
 from agi.core.dht import DHTClient
-from agi.core.dht.client.api import transactions
+from agi.core.dht.client.api import transaction_steps
 from agi.core.dht.local import LocalCluster
 from agi.core.dht.transactions.attempt import NewValue
 from agi.core.dht.transactions.steps import Conflict
@@ -62,7 +62,7 @@ def cluster() -> Iterator[LocalCluster]:
 async def table(
     request: pytest.FixtureRequest, cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch
 ) -> AsyncIterator[Table]:
-    monkeypatch.setattr(transactions, "VALIDATE_S", TIMEOUT_S)  # A slow validation would count as a conflict.
+    monkeypatch.setattr(transaction_steps, "VALIDATE_S", TIMEOUT_S)  # A slow validation would count as a conflict.
     if request.param == "two phases":
         request.getfixturevalue("two_phases")
     async with DHTClient(timeout=TIMEOUT_S) as client:

@@ -12,7 +12,7 @@ from queue_scenarios import run_all
 from waiting import HANG_S, NEVER_S
 
 from agi.core.dht import InvalidRequest, TimedOut, Transaction
-from agi.core.dht.client.api import transactions
+from agi.core.dht.client.api import transaction_runs
 from agi.core.dht.client.queues import transactions as effects
 from agi.core.dht.transactions import groups
 from agi.core.dht.transactions.attempt import KEYS_MAX, Attempt
@@ -55,7 +55,7 @@ async def test_transactions_that_share_a_commit_add_only_their_own_jobs(
     nodes: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Together they write more outbox entries than one commit can have."""
-    for module in (groups, transactions):
+    for module in (groups, transaction_runs):
         monkeypatch.setattr(module, "FUNCTION_S", NEVER_S)
     monkeypatch.setattr(effects, "RELAY_WAIT_S", HANG_S)
     async with Cluster(nodes, factor=nodes) as cluster:

@@ -22,6 +22,7 @@ from agi.core.dht.redis.lua.worker import run as run_here
 from agi.core.dht.redis.resp.replies import RedisError
 from agi.core.dht.transactions.attempt import KEYS_MAX, Attempt
 from agi.core.dht.transactions.groups import FUNCTION_S
+from agi.core.dht.transactions.key_locks import KeyLocks
 
 pytestmark = pytest.mark.real_time
 ADD = "redis.call('set', KEYS[1], (redis.call('get', KEYS[1]) or 0) + ARGV[1]) return redis.call('get', KEYS[1])"
@@ -389,12 +390,12 @@ async def test_readers_do_not_abort_a_script_that_commits_slowly(
     monkeypatch: pytest.MonkeyPatch, declared: list[str]
 ) -> None:
     """Its heartbeats are as late as on a busy machine, and its commit takes longer than the gap between them."""
-    beat = Attempt._beat
+    beat = KeyLocks._beat
     write_intents = Attempt._write_intents
     commits = []
 
-    async def late_beat(attempt: Attempt) -> None:
-        await beat(attempt)
+    async def late_beat(locks: KeyLocks) -> None:
+        await beat(locks)
         beaten.set()
         await asyncio.sleep(0.7)
 
@@ -409,7 +410,7 @@ async def test_readers_do_not_abort_a_script_that_commits_slowly(
     beaten = asyncio.Event()
     reading = asyncio.Event()
     monkeypatch.setattr("agi.core.dht.transactions.attempt.ONE_ROUND_KEYS", 0)
-    monkeypatch.setattr(Attempt, "_beat", late_beat)
+    monkeypatch.setattr(KeyLocks, "_beat", late_beat)
     monkeypatch.setattr(Attempt, "_write_intents", slow_intents)
     async with Cluster(1, factor=1) as cluster:
         ask = Caller(await cluster.client())

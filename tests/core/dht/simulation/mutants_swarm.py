@@ -17,7 +17,7 @@ from agi.core.dht.repair.restore import Restorer
 from agi.core.dht.replica import live_scan
 from agi.core.dht.replica.committer import Committer
 from agi.core.dht.replica.identity import Ledger
-from agi.core.dht.transactions.attempt import Attempt
+from agi.core.dht.transactions.key_locks import KeyLocks
 from agi.core.dht.watch import reassembly
 from lab.swarm import features, incidents, keys
 from lab.swarm.incidents import IncidentPlan
@@ -47,16 +47,16 @@ def intents_skipped_by_scans():
 
 def denied_lock_counts():
     """X7: a key counts as locked although the lock was denied, so its reads are never validated."""
-    take = Attempt._wait_for_lock
+    take = KeyLocks._wait_for_lock
 
     async def count_anyway(self, key):
         try:
             return await take(self, key)
         except AccessDenied:
-            self._intent_keys[key] = None
+            self._intents.keys[key] = None
             raise
 
-    return mock.patch.object(Attempt, "_wait_for_lock", count_anyway)
+    return mock.patch.object(KeyLocks, "_wait_for_lock", count_anyway)
 
 
 def roles_assumed_current():

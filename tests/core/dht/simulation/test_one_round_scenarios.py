@@ -118,7 +118,7 @@ async def two_coordinators_write_what_the_other_has_read() -> None:
         async def set_b() -> None:
             steps = NodeSteps(cluster.node(1))
             attempt = Attempt(steps, 0, steps.monotonic() + 1, 0.1, None)
-            attempt.seen = {key: runs[0]._attempt.seen[key] for key in (b"a", b"b")}
+            attempt.seen = {key: runs[0]._run.attempt.seen[key] for key in (b"a", b"b")}
             heal = isolate(cluster, 0)
             await attempt.finish({b"b": NewValue(b"1")})
             heal()

@@ -100,10 +100,10 @@ async def a_heartbeat_arrives_after_the_transaction_was_aborted() -> None:
         version = await client.put("a", b"1")
         attempt = client._steps.new_attempt(0, client._steps.monotonic() + 10)
         await attempt.lock_keys([b"a", b"b"])
-        attempt._stop_heartbeats()
+        attempt.locks.stop_heartbeats()
         await client.incr("b")
         assert (await client.get_entry("a")).version == version, "wrong result"
-        assert not await attempt._has_locks(), "wrong result"
+        assert not await attempt.locks.are_held(), "wrong result"
 
 
 async def a_key_reaches_its_expiry_time_under_an_intent() -> None:
@@ -252,7 +252,7 @@ async def a_client_stops_in_a_slow_function() -> None:
         attempt = frozen._steps.new_attempt(0, frozen._steps.monotonic() + 60)
         await attempt.lock_keys([b"a", b"b"])
         await asyncio.sleep(1.01)
-        attempt._stop_heartbeats()
+        attempt.locks.stop_heartbeats()
         with suppress(DHTError):
             await other.incr("b", timeout=0.7 + MARGIN_S)
         assert await other.get("b") == b"1", "wrong result"
@@ -293,8 +293,8 @@ async def a_client_stops_after_it_announced_a_long_silence() -> None:
         other = await cluster.client()
         attempt = frozen._steps.new_attempt(0, frozen._steps.monotonic() + 60)
         await attempt.lock_keys([b"a", b"b"])
-        await attempt.extend_heartbeat_timeout(8)
-        attempt._stop_heartbeats()
+        await attempt.locks.extend_heartbeat_timeout(8)
+        attempt.locks.stop_heartbeats()
         began = frozen._steps.monotonic()
         while not await other.get("b"):
             with suppress(DHTError):

@@ -30,8 +30,8 @@ async def test_a_frozen_client_delays_others_briefly(
         attempt = frozen._steps.new_attempt(0, CLOCK.monotonic() + 60)
         await attempt.lock_keys([b"a", b"b"])
         await asyncio.sleep(running_s)
-        attempt._schedule_heartbeat = lambda: None
-        attempt._stop_heartbeats()
+        attempt.locks.schedule_heartbeat = lambda: None
+        attempt.locks.stop_heartbeats()
         began = CLOCK.monotonic()
         assert await other.incr(key, timeout=10) == 3
         assert CLOCK.monotonic() - began - usual_s < most_s

@@ -170,7 +170,7 @@ async def test_a_fence_leaves_no_token_on_the_keys_of_a_queue(nodes: int) -> Non
             await queue.add(b"next")
             await job.done()
             tx.put("result", b"")
-            written[:] = tx._written
+            written[:] = tx._run.written
 
         await client.transact(finish, fence=Fence("job", 7))
         await client._steps.close()  # This waits until the intents are resolved.
@@ -190,7 +190,7 @@ async def test_a_rerun_does_not_lock_the_record_of_a_lock(nodes: int) -> None:
         runs = list[set[bytes]]()
 
         async def report(tx: Transaction) -> None:
-            runs.append({*tx._attempt._intent_keys})
+            runs.append({*tx._run.attempt._intents.keys})
             tx.put("report", await tx.get("lock:l") or b"")
             if len(runs) == 1:
                 await fence_of_a_turn(client)

@@ -96,7 +96,7 @@ async def test_an_attempt_cannot_roll_back_after_its_commit() -> None:
         client = await cluster.client()
         attempt = client._steps.new_attempt(0, client._steps.monotonic() + 10)
         await attempt.finish(WRITES)
-        attempt._intent_keys = {b"b": None}
+        attempt._intents.keys = {b"b": None}
         with pytest.raises(InvariantViolation, match="X4: a committed"):
             attempt.release()
         assert await client.get_many(["a", "b"]) == {"a": b"1", "b": b"1"}

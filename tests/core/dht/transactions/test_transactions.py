@@ -140,7 +140,7 @@ async def test_dead_client_delays_others_only_briefly() -> None:
         await client.put_many({"a": b"1", "b": b"1"})
         attempt = Attempt(dying._steps, dying._core.pace()[0], dying._steps.monotonic() + 5, 0.1, None)
         await attempt.lock_keys([b"a", b"b"])
-        attempt._stop_heartbeats()
+        attempt.locks.stop_heartbeats()
         began = asyncio.get_running_loop().time()
         assert await client.get("b", timeout=5) == b"1"
         await client.transact(lambda tx: _add(tx, ["a", "b"]), timeout=5)

@@ -20,7 +20,7 @@ BULK_HEARTBEAT_S = 0.25
 
 
 class Heartbeats:
-    """The state of one attempt's heartbeats. The attempt sends them.
+    """The state of one attempt's heartbeats. `KeyLocks` sends them.
 
     Attributes:
         number: the latest heartbeat's number. The first heartbeat is numbered above its initial value.

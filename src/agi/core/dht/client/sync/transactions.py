@@ -9,7 +9,8 @@ from collections.abc import Callable
 from datetime import timedelta
 from typing import Any, TypeVar
 
-from agi.core.dht.client.api.transactions import Transaction, TransactionRetries, inside
+from agi.core.dht.client.api.transaction_runs import TransactionRetries
+from agi.core.dht.client.api.transactions import Transaction, inside
 from agi.core.dht.client.sync.bridge import HELD_BY_PARENT, CoroutineRunner, unwrap
 from agi.core.dht.client.sync.forwarders import TransactionForwarders
 from agi.core.dht.errors import ClientClosed, InvalidRequest
@@ -53,8 +54,9 @@ def run_transaction(attempts: TransactionRetries, change: Callable[[SyncTransact
     """Runs a transaction's function in the calling thread until it commits."""
     with attempts.counted():
         while True:
-            tx = call(attempts.begin())
+            run = call(attempts.begin())
             try:
+                tx = Transaction(run)
                 handle = SyncTransaction(tx, call)
                 with inside(tx):
                     result = change(handle)
@@ -64,12 +66,12 @@ def run_transaction(attempts: TransactionRetries, change: Callable[[SyncTransact
                     raise InvalidRequest("transact() of a SyncDHTClient takes a plain function, not an `async def`")
             except BaseException as error:
                 if not isinstance(error, Exception) or is_from_handler(error):
-                    call(attempts.give_up(tx))
+                    call(attempts.give_up(run))
                     raise
-                if call(attempts.failed(tx, error)):
+                if call(attempts.failed(run, error)):
                     raise
             else:
-                if call(attempts.finish(tx)):
+                if call(attempts.finish(run)):
                     return result
 
 
