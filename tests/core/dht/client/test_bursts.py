@@ -205,6 +205,22 @@ async def test_a_call_whose_own_timeout_runs_short_starts_without_a_place(cluste
     await asyncio.gather(*(client.update(f"key{number}", lambda _: b"1", timeout=3) for number in range(CALLS)))
 
 
+@pytest.mark.parametrize("others", [None, 600])
+@pytest.mark.parametrize("slows_down", [False, True])
+async def test_a_longer_timeout_succeeds_wherever_a_shorter_one_does(cluster, call, monkeypatch, others, slows_down):
+    monkeypatch.setattr(window, "GAIN_MAX", 0)
+    began = now()
+    cluster.rule(
+        lambda source, *_: (0.05 if slows_down and now() < began + 0.7 else 0.3,) if source == "client" else None
+    )
+    tasks = await start_burst(call, timeout=others)
+
+    await asyncio.gather(call(timeout=2), call(timeout=3))
+
+    assert not tasks[-1].done()
+    await asyncio.gather(*tasks)
+
+
 async def test_slow_functions_in_a_steady_stream_keep_their_own_timeouts(client):
     async def change(_):
         await asyncio.sleep(3)

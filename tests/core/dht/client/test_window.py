@@ -9,6 +9,7 @@ from agi.core.dht.client.core.window import (
     BLOCKED_CHECKS,
     CALLERS,
     CHECK_S,
+    TIMEOUT_SHARE,
     Backlog,
     Call,
     Outcome,
@@ -27,7 +28,8 @@ class Model:
     def __init__(self, least):
         self.least = least
         self.now = 0.0
-        self.window = Window(least, TIMEOUT_S, self.now)
+        self.nodes_reply = False
+        self.window = Window(least, TIMEOUT_S, self.now, lambda: self.now if self.nodes_reply else -math.inf)
         self.waiting = []
         self.running = []
         self.expired = []
@@ -51,16 +53,19 @@ class Model:
         for call in [call for call in self.waiting if call.until <= self.now]:  # As the driver's timers do.
             self._apply(self.window.expire(call))
         self._apply(self.window.check(self.now))
+        if any(map(self._is_urgent, self.waiting)):
+            assert self.window.running >= self.window.limit / TIMEOUT_SHARE, "only a full margin keeps one waiting"
 
-    def hurry(self):
-        self._apply(self.window.hurry(self.now + TIMEOUT_S, self.now))
+    def _is_urgent(self, call):
+        return call.until <= self.now + CHECK_S + TIMEOUT_S
 
     def _apply(self, changed):
         for call in changed:
             if call.state is State.EXPIRED:
                 self.expired.append(call)
             else:
-                assert call is self.waiting[0]
+                most_urgent = min(self.waiting, key=lambda each: each.until)
+                assert call is self.waiting[0] or (call is most_urgent and self._is_urgent(call))
                 assert call.until > self.now
                 self.running.append(call)
             self.waiting.remove(call)
@@ -80,16 +85,15 @@ class Model:
 def test_any_sequence_of_events_keeps_the_order_and_the_counts(seed):
     rng = random.Random(seed)
     model = Model(rng.choice((1, 2, 8)))
+    model.nodes_reply = seed % 2 == 0
     for _ in range(400):
-        event = rng.choices(("enter", "end", "cancel", "check", "lag", "hurry"), (10, 6, 1, 6, 0.3, 0.5))[0]
+        event = rng.choices(("enter", "end", "cancel", "check", "lag"), (10, 6, 1, 6, 0.3))[0]
         if event == "enter":
-            model.enter(rng.choice((1, 1, 5)), rng.choice((math.inf, 2.5)))
+            model.enter(rng.choice((1, 1, 5)), rng.choice((math.inf, 2.5, 4)))
         elif event == "end" and model.running:
             model.leave(rng.choice(model.running), rng.choice(list(Outcome)))
         elif event == "cancel" and model.waiting:
             model.leave(rng.choice(model.waiting), Outcome.CANCELLED)
-        elif event == "hurry" and model.waiting:
-            model.hurry()
         elif event in ("check", "lag"):
             model.check(CHECK_S if event == "check" else 1.0)
 
@@ -157,6 +161,35 @@ def test_waiters_fail_with_the_cluster_but_not_after_a_stall_of_their_own(lag_s)
 
     assert bool(model.expired) == (not lag_s)
     assert patient not in model.expired
+
+
+def test_behind_failing_calls_waiters_start_in_portions_until_one_is_answered():
+    model = Model(2)
+    model.nodes_reply = True
+    first, *_ = [model.enter() for _ in range(20)]
+    while model.now < TIMEOUT_S:
+        model.check()
+
+    model.leave(first, Outcome.FAILED)
+    model.check()
+    assert len(model.running) == 1 + 2 + 2
+
+    model.leave(model.running[-1])
+    model.check()
+    assert len(model.running) == 4
+    assert not model.expired
+
+
+def test_urgent_waiters_neither_flood_a_saturated_window_nor_take_its_places():
+    model = Model(8)
+    first, *_, patient = [model.enter() for _ in range(9)]
+    for _ in range(20):
+        model.enter(timeout=3)
+    model.check(1.0)  # The event loop lags.
+    assert len(model.running) == 8 / TIMEOUT_SHARE
+
+    model.leave(first)
+    assert patient in model.running
 
 
 def test_a_backlog_is_refused_only_if_it_grows_on_after_a_timeout():
