@@ -51,6 +51,15 @@ async def change(cluster, how, client):
     await cluster.connected()
 
 
+async def test_a_restoring_node_updates_its_merkle_trees_with_each_batch():
+    async with Cluster(3) as cluster:
+        indexes = [node.antientropy.merkle for node in cluster.living()]
+        await until(lambda: not any(index.unknown for index in indexes))
+        await restore(cluster, RECORDS, finish=False)
+        assert all(cluster.held("key:0"))
+        assert not any(index.pending for index in indexes)
+
+
 @pytest.mark.parametrize("how", ["join", "replace", "replace itself", "remove"])
 async def test_no_node_serves_half_of_a_restore_after_a_membership_change(how):
     async with Cluster(4, settings=HASTY) as cluster:
