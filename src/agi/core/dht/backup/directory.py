@@ -134,7 +134,7 @@ _locked: weakref.WeakSet[BackupDirectory] = weakref.WeakSet()
 
 def _after_fork() -> None:
     for directory in list(_locked):
-        directory._leave_to_parent()
+        directory.leave_to_parent()
 
 
 system.at_fork(after_in_child=_after_fork)
@@ -211,7 +211,7 @@ class BackupDirectory:
             if created == [self.path]:
                 self.path.rmdir()
 
-    def _leave_to_parent(self) -> None:
+    def leave_to_parent(self) -> None:
         """Closes a forked child's copy of the lock, which would keep the directory locked for as long as it lives."""
         self._created = []
         self.close()

@@ -40,14 +40,14 @@ class PendingOp(Attempt):
         answered: whether `PendingOps.answer` has been called. The operation stays in its queues, which skip it.
     """
 
-    __slots__ = ("_answer", "answered", "deadline", "number", "planned_version", "queued_at")
+    __slots__ = ("answered", "deadline", "number", "on_answer", "planned_version", "queued_at")
 
     def __init__(self, number: int, op: Op, answer: Answer, stale_after: float, deadline: float = math.inf) -> None:
         super().__init__(op, stale_after)
         self.deadline = deadline
         self.queued_at = math.inf
         self.number = number
-        self._answer = answer
+        self.on_answer = answer
         self.planned_version = 0
         self.answered = False
 
@@ -95,7 +95,7 @@ class PendingOps:
         if not pending.answered:
             pending.answered = True
             del self._by_number[pending.number]
-            pending._answer(result)
+            pending.on_answer(result)
 
     def overdue(self, now: float) -> list[PendingOp]:
         return [self._by_number[number] for number in self.deadlines.advance(now) if number in self._by_number]

@@ -161,9 +161,9 @@ class SimNetwork(MemoryNetwork):
 
     def carry(self, link: Link, size: int, arrival: float, deliver: Callable[[], None]) -> None:
         assert isinstance(link, _MemoryLink)
-        if (sender := self.cpu_of(link._transport.host)) is not None:
+        if (sender := self.cpu_of(link.host)) is not None:
             sender.send(size)
-        receiver = self.cpu_of(link.other._transport.host)
+        receiver = self.cpu_of(link.other.host)
         if receiver is not None:
             deliver = partial(receiver.receive, size, deliver)
         if self.bandwidth is None:
@@ -175,8 +175,8 @@ class SimNetwork(MemoryNetwork):
         """Handles a message for a connection that the receiving machine does not know: if the machine is up, it resets
         the connection, as TCP does."""
         assert isinstance(link, _MemoryLink)
-        src = link._transport.host
-        dst = link.other._transport.host
+        src = link.host
+        dst = link.other.host
         host = self._hosts.get(dst)
         if host is not None and host.alive and (dst, src) not in self._blocked:
             self.at(self.now() + self._delay(), partial(link.ended, LinkClosed(f"{link.peer} reset the link")))
@@ -259,7 +259,7 @@ class SimTransport(MemoryTransport):
         assert isinstance(link, _MemoryLink) and isinstance(self.network, SimNetwork)
         principals = self.network.principals
         link.other.backlog_s = backlog_s
-        link.principal = principals.get(link.other._transport.host)
+        link.principal = principals.get(link.other.host)
         link.other.principal = principals.get(self.host)
         await self._yield()
         return link

@@ -307,9 +307,9 @@ class Scenario:
             random.Random(f"{seed}/read last").getrandbits(1) == 0,
             joiners,
             changing.choice((0.0, 1.0, 3.0)),
-        )._with_wrong_clock()
+        ).with_wrong_clock()
 
-    def _with_wrong_clock(self) -> Scenario:
+    def with_wrong_clock(self) -> Scenario:
         """Returns the scenario with one node's clock permanently and badly skewed, if it tests TTL expiry; otherwise
         unchanged."""
         if self.profile is not Profile.EXPIRY:

@@ -510,7 +510,7 @@ class Steps:
         """Deletes selected checkpoints of one thread, or of all threads if `thread` is None. `chosen` receives the
         checkpoints of one thread and namespace by id, and returns the ids to delete."""
         async for steps in self._steps_by_namespace(thread):
-            await self._drop(steps, {*chosen({_id(name): step for name, step in steps.items()})})
+            await self.drop_among(steps, {*chosen({_id(name): step for name, step in steps.items()})})
 
     async def prune(self, thread: str, chosen: Callable[[Mapping[str, CheckpointStep]], Iterable[str]]) -> None:
         """Like `drop`, but `chosen` receives only the checkpoints up to the head, the newest one that was saved
@@ -520,7 +520,7 @@ class Steps:
             saved = {_id(name): step for name, step in steps.items() if _id(name) <= head}
             last = head if head in saved else await self._newest_complete(saved)  # The head has moved since the scan.
             if last is not None:
-                await self._drop(steps, {*chosen({id: step for id, step in saved.items() if id <= last})})
+                await self.drop_among(steps, {*chosen({id: step for id, step in saved.items() if id <= last})})
 
     async def _newest_complete(self, steps: Mapping[str, CheckpointStep]) -> str | None:
         """Given checkpoints by id, returns the id of the newest whose channel values are all stored."""
@@ -530,9 +530,9 @@ class Steps:
         return None
 
     def _steps_by_namespace(self, thread: str | None) -> AsyncIterator[dict[str, CheckpointStep]]:
-        return self._steps_under("" if thread is None else f"{self._thread(thread)}s:")
+        return self.steps_under("" if thread is None else f"{self._thread(thread)}s:")
 
-    async def _steps_under(self, under: str) -> AsyncIterator[dict[str, CheckpointStep]]:
+    async def steps_under(self, under: str) -> AsyncIterator[dict[str, CheckpointStep]]:
         """Yields the steps of each thread and namespace, by name."""
         steps: dict[str, CheckpointStep] = {}
         last = ""
@@ -559,7 +559,7 @@ class Steps:
         saver's."""
         return self._step(StepPlace(step.thread, step.namespace, _id(name))) == name
 
-    async def _drop(self, steps: Mapping[str, CheckpointStep], gone: set[str]) -> None:
+    async def drop_among(self, steps: Mapping[str, CheckpointStep], gone: set[str]) -> None:
         """Deletes the checkpoints whose ids are in `gone`, and the channel values that no remaining checkpoint
         references. `steps` are all checkpoints of one thread and namespace."""
         if not gone:
@@ -596,8 +596,9 @@ async def _delete_outside_lease(keys: OwnKeys, thread: str, lease: Lease) -> Non
     An expired thread with the same id has left them behind.
     """
     steps = Steps(keys)
-    async for some in steps._steps_under(f"{thread}s:"):
-        await steps._drop(some, {_id(name) for name, step in some.items() if not lease.covers(_id(name), step.lease)})
+    async for some in steps.steps_under(f"{thread}s:"):
+        gone = {_id(name) for name, step in some.items() if not lease.covers(_id(name), step.lease)}
+        await steps.drop_among(some, gone)
 
 
 async def _first_entries(pages: AsyncGenerator[list[Entry], None]) -> dict[str, bytes]:
