@@ -118,7 +118,6 @@ async def compare(names: list[str], loads: list[Load], rounds: int) -> dict[tupl
             raise PeerFailed(why)
         with tempfile.TemporaryDirectory() as directory:
             async with peers[name].running(Path(directory)) as running:
-                assert running.calls is not None
                 assert running.calls.put_many is not None
                 for first in range(0, len(KEYS), 1000):
                     await running.calls.put_many(dict.fromkeys(KEYS[first : first + 1000], VALUE))

@@ -38,7 +38,7 @@ from bench.peers.base import importable, program
 from bench.peers.processes import HOST
 from bench.peers.systems.etcd import leader
 from bench.transport import OVER_TCP
-from bench.watching import cpu_s
+from bench.usage import cpu_s
 
 from agi.core.dht.client import DHTClient, Transaction
 from agi.core.dht.errors import DHTError, VersionConflict
@@ -65,7 +65,7 @@ async def measured(call: Call, callers: int, seconds: float, servers: Sequence[i
     """Returns calls per second, the p50 and p99 latency in ms, and the CPU time per call in microseconds. `servers` are
     the process ids of the nodes."""
     latencies: list[float] = []
-    cpu_before = time.process_time() + sum(map(cpu_s, servers))
+    cpu_before = time.process_time() + cpu_s(*servers)
     start = time.perf_counter()
     until = start + seconds
 
@@ -77,7 +77,7 @@ async def measured(call: Call, callers: int, seconds: float, servers: Sequence[i
 
     await asyncio.gather(*map(caller, range(callers)))
     elapsed = time.perf_counter() - start
-    cpu_us = (time.process_time() + sum(map(cpu_s, servers)) - cpu_before) / len(latencies) * 1e6
+    cpu_us = (time.process_time() + cpu_s(*servers) - cpu_before) / len(latencies) * 1e6
     latencies.sort()
     return len(latencies) / elapsed, quantile_ms(latencies, 0.5), quantile_ms(latencies, 0.99), cpu_us
 

@@ -29,8 +29,10 @@ from typing import Any
 
 from bench import pages
 from bench.machine import provenance
-from bench.queues import JOB, PROCESSES, WARM_S, redis_server
+from bench.queues import JOB, PROCESSES, WARM_S
+from bench.redis_server import redis_server
 from bench.transport import OVER_TCP
+from bench.usage import tree_cpu_s
 
 from agi.core.dht import SyncDHTClient
 from agi.core.dht.local import LocalCluster
@@ -90,17 +92,6 @@ def caller_of(kind: str, address: str) -> Iterator[Call]:
         yield lambda: app.send_task("echo", [JOB]).get(RESULT_TIMEOUT_S)
 
 
-def cpu_s() -> float:
-    """Returns the CPU time of this process and all its descendants."""
-    ticks = 0
-    left = [str(os.getpid())]
-    while left:
-        process = Path("/proc", left.pop())
-        ticks += sum(map(int, (process / "stat").read_text().rpartition(")")[2].split()[11:15]))
-        left += [child for path in process.glob("task/*/children") for child in path.read_text().split()]
-    return ticks / os.sysconf("SC_CLK_TCK")
-
-
 def measure(kind: str, address: str, callers: int, seconds: float) -> dict[str, float]:
     latencies: list[float] = []
     is_over = threading.Event()
@@ -125,10 +116,10 @@ def measure(kind: str, address: str, callers: int, seconds: float) -> dict[str, 
         running = [pool.submit(repeat, call) for _ in range(callers)]
         is_over.wait(2 * WARM_S)
         first = len(latencies)
-        before = cpu_s()
+        before = tree_cpu_s(os.getpid())
         is_over.wait(seconds)
         measured = latencies[first:]
-        spent_s = cpu_s() - before
+        spent_s = tree_cpu_s(os.getpid()) - before
         is_over.set()
         for each in running:
             each.result()
@@ -149,11 +140,11 @@ def measure_batch(kind: str, address: str, count: int) -> dict[str, float]:
         with caller_of(kind, address) as call:
             call()
         began = time.monotonic()
-        before = cpu_s()
+        before = tree_cpu_s(os.getpid())
         if gather(kind, address, count) != [JOB] * count:
             raise RuntimeError("every job must return its body")
         seconds = time.monotonic() - began
-        spent_s = cpu_s() - before
+        spent_s = tree_cpu_s(os.getpid()) - before
     return {"jobs per second": round(count / seconds), "CPU ms per job": round(1000 * spent_s / count, 2)}
 
 
@@ -204,7 +195,7 @@ def main() -> None:
         for nodes in map(int, given.nodes.split(",")):
             found[f"{name}, {nodes} node{'s' * (nodes > 1)}"] = asyncio.run(of_nodes(nodes, run))
         for peer in filter(None, given.peers.split(",")):
-            with redis_server() as port:
+            with redis_server() as (port, _):
                 found[f"{name}, {peer}"] = run(peer.lower(), f"redis://127.0.0.1:{port}")
     print(provenance())
     for name, figures in found.items():

@@ -17,6 +17,7 @@ import hashlib
 import json
 import lzma
 import math
+import os
 import random
 import re
 import sqlite3
@@ -31,8 +32,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 from bench import pages
-from bench.jobs import cpu_s
 from bench.machine import provenance
+from bench.usage import tree_cpu_s
 
 from agi.core.dht import NewItem, SyncDHTClient
 from agi.core.dht.client.api.base import core_of
@@ -207,10 +208,10 @@ def costs(data: dict[str, Any], count: int) -> str:
     rows = []
 
     def cpu_ms(steps: Iterator[object], units: int) -> str:
-        before = cpu_s()
+        before = tree_cpu_s(os.getpid())
         for _ in steps:
             pass
-        return pages.rounded(1000 * (cpu_s() - before) / units)
+        return pages.rounded(1000 * (tree_cpu_s(os.getpid()) - before) / units)
 
     for name, opened in {"one node": one_node, "SQLite FTS5": fts5, "tantivy": tantivy_index}.items():
         with tempfile.TemporaryDirectory() as folder, opened(Path(folder)) as store:

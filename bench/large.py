@@ -14,9 +14,7 @@ import contextlib
 import json
 import os
 import random
-import socket
 import statistics
-import subprocess
 import tempfile
 import time
 from collections import defaultdict
@@ -29,6 +27,8 @@ from typing import Any, NamedTuple
 import redis
 from bench import pages
 from bench.machine import provenance
+from bench.redis_server import redis_server
+from bench.usage import cpu_s
 
 from agi.core.dht import SyncDHTClient
 
@@ -118,7 +118,7 @@ def memory_mib(field: str) -> float:
 @contextlib.contextmanager
 def metered(server: int) -> Iterator[list[Cost]]:
     def cpu_ms() -> float:
-        return (time.process_time() + (time.clock_gettime((~server << 3) | 2) if server else 0)) * 1000
+        return (time.process_time() + (cpu_s(server) if server else 0)) * 1000
 
     Path("/proc/self/clear_refs").write_text("5")  # Resets the peak.
     result = list[Cost]()
@@ -160,25 +160,6 @@ def stream(size_mib: int, server: int) -> tuple[Cost, Cost]:
     return written[0], read[0]
 
 
-@contextlib.contextmanager
-def redis_server(directory: Path) -> Iterator[tuple[int, int]]:
-    """Yields the port and pid of a server. Its log is never rewritten, because a child's time would not be counted."""
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        port = probe.getsockname()[1]
-    command = ["redis-server", "--bind", "127.0.0.1", "--port", str(port), "--save", "", "--appendonly", "yes"]
-    command += ["--appendfsync", "always", "--auto-aof-rewrite-percentage", "0"]
-    with subprocess.Popen(command, cwd=directory, stdout=subprocess.DEVNULL) as process:
-        try:
-            for _ in range(600):
-                with contextlib.suppress(OSError):
-                    socket.create_connection(("127.0.0.1", port)).close()
-                    break
-                time.sleep(0.05)  # noqa: TID251  # there is no event loop
-            yield port, process.pid
-        finally:
-            process.kill()
-
-
 def compare(stores: dict[str, tuple[ProcessPoolExecutor, int]], size: int, rounds: int) -> Iterator[list[str]]:
     count = max(1, min(200, 48 * MIB // size))
     costs: dict[str, dict[str, list[Cost]]] = defaultdict(lambda: defaultdict(list))
@@ -206,7 +187,8 @@ def main() -> None:
     options = parser.parse_args()
     with contextlib.ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-        port, redis_pid = stack.enter_context(redis_server(directory))
+        # The log is never rewritten, because the time of the child process would not be counted.
+        port, redis_pid = stack.enter_context(redis_server("--auto-aof-rewrite-percentage", "0"))
         stack.enter_context(SyncDHTClient.open(directory / "store"))
         node_pid = json.loads((directory / "store" / "dht.open").read_text())["pid"]
         stores = {}

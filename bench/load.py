@@ -12,7 +12,6 @@ import argparse
 import asyncio
 import logging
 import random
-import resource
 import sys
 import tempfile
 import time
@@ -80,16 +79,15 @@ async def measure(peer: Peer, stages: tuple[int, ...], say: Callable[[str], None
     done: list[Stage] = []
     with tempfile.TemporaryDirectory(prefix="load-", ignore_cleanup_errors=True) as directory:
         async with peer.running(Path(directory)) as running:
-            assert running.calls is not None
             first = 0
             for keys in stages:
-                before = cost(running.pids).cpu_s + _own_cpu_s()
+                before = cost(running.pids).cpu_s + time.process_time()
                 began = time.monotonic()
                 async with asyncio.timeout(LOAD_MAX_S):
                     await _load(running.calls, range(first, keys))
                 seconds = time.monotonic() - began
-                loaded = cost(running.pids).cpu_s + _own_cpu_s()
-                rested = await _rest(running.pids) + _own_cpu_s()
+                loaded = cost(running.pids).cpu_s + time.process_time()
+                rested = await _rest(running.pids) + time.process_time()
                 each = 1e6 / (keys - first)
                 stage = Stage(
                     keys=keys,
@@ -106,7 +104,7 @@ async def measure(peer: Peer, stages: tuple[int, ...], say: Callable[[str], None
 
 async def _load(calls: Calls, numbers: range) -> None:
     """Stores these keys in batches, in a scattered key order like that of hashes and paths."""
-    store = calls.fill or calls.put_many
+    store = calls.put_many
     assert store is not None
     rng = random.Random(numbers.start)
     batches: Iterator[range] = (
@@ -147,11 +145,6 @@ async def _rest(pids: tuple[int, ...]) -> float:
             return now
         used = now
     raise PeerFailed(f"its servers still work {REST_MAX_S:g} s after the load")
-
-
-def _own_cpu_s() -> float:
-    used = resource.getrusage(resource.RUSAGE_SELF)
-    return used.ru_utime + used.ru_stime
 
 
 def text(loads: Loads) -> str:

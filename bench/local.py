@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import os
 import random
 import sqlite3
 import statistics
@@ -16,6 +17,7 @@ from typing import Any
 import diskcache
 from bench import pages
 from bench.machine import provenance
+from bench.usage import cpu_s
 
 from agi.core.dht import SyncDHTClient
 from agi.core.dht.local_mode.lock_files import listener
@@ -52,20 +54,15 @@ class DiskCache(diskcache.Cache):
 STORES: dict[str, Callable[[Path], Any]] = {"sqlite3": SQLite, "diskcache": DiskCache, "local mode": SyncDHTClient.open}
 
 
-def cpu_s(node: int | None) -> float:
-    """Returns the CPU time of this process plus that of all threads of the node."""
-    threads = Path(f"/proc/{node}/task").glob("*/schedstat") if node else ()
-    return time.process_time() + sum(int(thread.read_text().split()[0]) for thread in threads) / 1e9
-
-
 def cpu_per_call(call: Callable[[str], object], keys: list[str], node: int | None) -> str:
+    pids = [pid for pid in (os.getpid(), node) if pid]
     rounds = []
     for number in range(ROUNDS):
         some = keys[number::ROUNDS]
-        began = cpu_s(node)
+        began = cpu_s(*pids)
         for key in some:
             call(key)
-        rounds.append((cpu_s(node) - began) / len(some))
+        rounds.append((cpu_s(*pids) - began) / len(some))
     return f"{statistics.median(rounds) * 1e6:.1f} us"
 
 

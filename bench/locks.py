@@ -26,7 +26,7 @@ from bench.peers.base import program
 from bench.peers.processes import HOST
 from bench.peers.systems.etcd import leader
 from bench.transport import OVER_TCP
-from bench.watching import cpu_s
+from bench.usage import cpu_s
 
 from agi.core.dht.client import DHTClient
 from agi.core.dht.local import LocalCluster

@@ -24,14 +24,15 @@ import sys
 import tempfile
 import time
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import closing, contextmanager
+from contextlib import contextmanager
 from pathlib import Path
-from socket import create_server
 from typing import Any
 
 from bench import pages
 from bench.machine import provenance
+from bench.redis_server import redis_server
 from bench.transport import OVER_TCP
+from bench.usage import cpu_s
 
 from agi.core.dht import DHTClient
 from agi.core.dht.local import LocalCluster
@@ -140,9 +141,10 @@ async def cpu_ms(waiting: int) -> float:
             queue = client.queue("bench")
             await queue.add_many(itertools.repeat(JOB, waiting + 2 * MEASURED))
             await asyncio.sleep(REST_S)  # Let the stores compact the added jobs.
-            at_rest = _cpu_s(nodes)
+            pids = [os.getpid(), *(nodes.node(number).process.pid for number in range(3))]
+            at_rest = cpu_s(*pids)
             await asyncio.sleep(REST_S)
-            at_rest = (_cpu_s(nodes) - at_rest) / REST_S
+            at_rest = (cpu_s(*pids) - at_rest) / REST_S
             done = 0
             half = asyncio.Event()
             end = asyncio.Event()
@@ -155,45 +157,19 @@ async def cpu_ms(waiting: int) -> float:
 
             working = asyncio.create_task(queue.work(count))
             await half.wait()
-            before = _cpu_s(nodes)
+            before = cpu_s(*pids)
             began = time.monotonic()
             await end.wait()
-            found = _cpu_s(nodes) - before - at_rest * (time.monotonic() - began)
+            found = cpu_s(*pids) - before - at_rest * (time.monotonic() - began)
             working.cancel()
             await client.close()
     return round(1000 * found / MEASURED, 2)
 
 
-def _cpu_s(nodes: LocalCluster) -> float:
-    """Returns the CPU time of the nodes and of this process."""
-    stats = [
-        Path(f"/proc/{nodes.node(i).announced['pid']}/stat").read_text().rpartition(")")[2].split() for i in range(3)
-    ]
-    ticks = sum(int(field) for stat in stats for field in stat[11:13])
-    return ticks / os.sysconf("SC_CLK_TCK") + time.process_time()
-
-
-@contextmanager
-def redis_server() -> Iterator[int]:
-    with closing(create_server(("127.0.0.1", 0))) as held:
-        port = held.getsockname()[1]
-    with tempfile.TemporaryDirectory() as directory:
-        options = ["--bind", "127.0.0.1", "--port", str(port), "--dir", directory]
-        options += ["--appendonly", "yes", "--appendfsync", "always", "--save", ""]
-        server = subprocess.Popen(["redis-server", *options], stdout=subprocess.DEVNULL)
-        try:
-            while subprocess.run(["redis-cli", "-p", str(port), "ping"], capture_output=True).returncode:
-                continue
-            yield port
-        finally:
-            server.terminate()
-            server.wait()
-
-
 async def of_redis(count: int, seconds: float) -> float:
     from redis.asyncio import Redis
 
-    with redis_server() as port:
+    with redis_server() as (port, _):
         server = Redis(port=port)
         for _ in range(0, 4 * WAITING, 1000):
             await server.rpush("jobs", *[JOB] * 1000)

@@ -17,7 +17,6 @@ import subprocess
 import sys
 import tempfile
 import threading
-import time
 from collections import defaultdict
 from collections.abc import Iterator
 from datetime import timedelta
@@ -30,6 +29,7 @@ from bench import pages
 from bench.machine import provenance
 from bench.peers.processes import HOST, free_ports
 from bench.transport import OVER_TCP
+from bench.usage import children, tree_cpu_s
 
 from agi.core.dht import SyncDHTClient
 from agi.core.dht.protocol.access import NODE, Principal
@@ -214,12 +214,6 @@ def _servers(kind: type[Job], ports: list[int], *, tls: bool) -> Iterator[dict[s
         yield variables
 
 
-def _cpu_ms_below(pid: int) -> float:
-    """Returns the CPU time of a process's descendants, from their exact clocks (clock_getcpuclockid)."""
-    children = [int(each) for path in Path(f"/proc/{pid}/task").glob("*/children") for each in path.read_text().split()]
-    return sum(1000 * time.clock_gettime(~child << 3 | 2) + _cpu_ms_below(child) for child in children)
-
-
 def _rank(job: Job, variables: dict[str, str], together: Barrier) -> None:
     os.environ.update(variables)
     together.wait()
@@ -244,10 +238,10 @@ def measure(kind: type[Job], size: int, *, tls: bool) -> list[float]:
             stack.callback(process.kill)
         together.wait()
         for _ in STEPS:
-            before = _cpu_ms_below(os.getpid())
+            before = tree_cpu_s(*children(os.getpid()))
             together.wait()
             together.wait()
-            costs.append((_cpu_ms_below(os.getpid()) - before) / size)
+            costs.append(1000 * (tree_cpu_s(*children(os.getpid())) - before) / size)
     return [*costs, sum(costs)]
 
 

@@ -16,10 +16,8 @@ import contextlib
 import logging
 import os
 import random
-import socket
 import subprocess
 import sys
-import tempfile
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -33,6 +31,8 @@ from unittest import mock
 import redis
 from bench import pages
 from bench.machine import provenance
+from bench.redis_server import redis_server
+from bench.usage import tree_cpu_s
 from redis.backoff import ConstantBackoff
 from redis.retry import Retry
 
@@ -140,15 +140,6 @@ PROGRAMS = {"rq": run_rq, "celery": run_celery, "dramatiq": run_dramatiq, "arq":
 TITLES = {"rq": "RQ", "celery": "Celery", "bullmq": "BullMQ"}
 
 
-def cpu_seconds(pid: int) -> float:
-    """Returns the CPU time of a process and its living descendants."""
-    total = 0.0
-    for thread in Path(f"/proc/{pid}/task").iterdir():
-        with contextlib.suppress(FileNotFoundError, ProcessLookupError):
-            total += sum(cpu_seconds(int(child)) for child in (thread / "children").read_text().split())
-    return total + time.clock_gettime((~pid << 3) | 2)  # The id of the process's CPU clock on Linux.
-
-
 class Meter:
     """Measures the CPU time of a server's processes, above what they use when idle."""
 
@@ -162,9 +153,9 @@ class Meter:
 
     def ms_each(self, work: Callable[[], object], count: int) -> float:
         began = time.monotonic()
-        before = sum(map(cpu_seconds, self._pids))
+        before = tree_cpu_s(*self._pids)
         work()
-        used = sum(map(cpu_seconds, self._pids)) - before
+        used = tree_cpu_s(*self._pids) - before
         return 1000 * (used - self._idle * (time.monotonic() - began)) / count
 
 
@@ -179,16 +170,8 @@ def our_port(source: Path | None = None) -> Iterator[tuple[Meter, SyncDHTClient]
 
 @contextlib.contextmanager
 def real_redis() -> Iterator[Meter]:
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        port = free.getsockname()[1]
-    durable = ("--appendonly", "yes", "--appendfsync", "always", "--save", "")
-    with tempfile.TemporaryDirectory() as directory:
-        command = ["redis-server", "--bind", "127.0.0.1", "--port", str(port), "--dir", directory, *durable]
-        with subprocess.Popen(command, stdout=subprocess.DEVNULL) as process:
-            try:
-                yield Meter(port, [process.pid])
-            finally:
-                process.kill()
+    with redis_server() as (port, pid):
+        yield Meter(port, [pid])
 
 
 def job_costs(servers: dict[str, Meter], program: str, jobs: int) -> dict[str, float]:

@@ -15,12 +15,12 @@ import signal
 import subprocess
 import sys
 import tempfile
-import time
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from pathlib import Path
 
 import redis
+from bench.usage import tree_cpu_s
 from redis.backoff import ConstantBackoff
 from redis.retry import Retry
 
@@ -230,25 +230,11 @@ def command_line(clients: Clients, count: int) -> None:
         subprocess.run([sys.executable, "-m", "agi.core.dht.cli", "get", key], check=True, stdout=subprocess.DEVNULL)
 
 
-def cpu_s(pid: int) -> float:
-    """Returns the CPU time of a process and its living descendants."""
-    # The id of a process's CPU-time clock, as in clock_getcpuclockid(3).
-    used_s = time.clock_gettime((~pid << 3) | 2)
-    for children in Path(f"/proc/{pid}/task").glob("*/children"):
-        with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # The thread has ended.
-            used_s += sum(cpu_s(int(child)) for child in children.read_text().split())
-    return used_s
-
-
 def cost_us(clients: Clients, name: str) -> float:
-    def total_s() -> float:
-        times = os.times()
-        return cpu_s(os.getpid()) + times.children_user + times.children_system
-
     function, count = WORKLOADS[name]
-    began = total_s()
+    began = tree_cpu_s(os.getpid())
     function(clients, count)
-    return (total_s() - began) / count * 1e6
+    return (tree_cpu_s(os.getpid()) - began) / count * 1e6
 
 
 def main() -> None:

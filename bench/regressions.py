@@ -38,7 +38,7 @@ Measure = Callable[[str], float]
 def started(checkout: Path) -> Iterator[Measure]:
     """Starts a process that runs workloads with this checkout's package."""
     command = [sys.executable, "-P", regression_workloads.__file__]
-    environment = {**os.environ, "PYTHONPATH": str(checkout / "src")}
+    environment = {**os.environ, "PYTHONPATH": f"{checkout / 'src'}{os.pathsep}{ROOT}"}
     with subprocess.Popen(
         command, env=environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
     ) as process:

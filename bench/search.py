@@ -19,9 +19,7 @@ import argparse
 import asyncio
 import json
 import os
-import resource
 import shutil
-import socket
 import subprocess
 import sys
 import tempfile
@@ -37,7 +35,10 @@ from typing import Any
 import numpy as np
 from bench import pages, search_filters, search_start
 from bench.machine import provenance
+from bench.peers.processes import free_ports
+from bench.redis_server import redis_server
 from bench.transport import OVER_TCP
+from bench.usage import children, rss_bytes, tree_cpu_s
 
 from agi.core.dht import DHTClient, NewItem
 from agi.core.dht.local import LocalCluster
@@ -93,32 +94,25 @@ def measured(name: str, data: Data, put: Put | None, search: Search, *servers: i
     count = len(data.vectors)
     put_us = ""
     if put is not None:
-        before = _cpu_s(servers)
+        before = used_s(servers)
         for at in range(0, count, BATCH):
             put(at, min(at + BATCH, count))
-        put_us = f"{(_cpu_s(servers) - before) / count * 1e6:.0f}"
+        put_us = f"{(used_s(servers) - before) / count * 1e6:.0f}"
     search(data.queries[0], None)
-    before = _cpu_s(servers)
+    before = used_s(servers)
     began = time.perf_counter()
     for query in data.queries:
         search(query, None)
     took_ms = (time.perf_counter() - began) / QUERIES * 1e3
-    cpu_ms = (_cpu_s(servers) - before) / QUERIES * 1e3
+    cpu_ms = (used_s(servers) - before) / QUERIES * 1e3
     recall = data.recall(search, lambda number: None)
     filtered = data.recall(search, lambda number: number % GROUPS)
     return f"| {name} | {put_us} | {cpu_ms:.1f} | {took_ms:.1f} | {recall:.3f} | {filtered:.3f} |"
 
 
-def _cpu_s(servers: tuple[int, ...]) -> float:
-    """The CPU time of this process, of these servers, and of what they have started."""
-    own = resource.getrusage(resource.RUSAGE_SELF)
-    total = own.ru_utime + own.ru_stime
-    for pid in servers:
-        children = map(int, Path(f"/proc/{pid}/task/{pid}/children").read_text().split())
-        for each in (pid, *children):
-            fields = Path(f"/proc/{each}/stat").read_text().rpartition(")")[2].split()
-            total += sum(map(int, fields[11:15])) / os.sysconf("SC_CLK_TCK")
-    return total
+def used_s(servers: tuple[int, ...]) -> float:
+    """Returns the CPU time of this process, of these servers, and of what they have started."""
+    return time.process_time() + tree_cpu_s(*servers)
 
 
 # --- the stores
@@ -177,22 +171,8 @@ def redis(directory: Path, data: Data, servers: Path | None) -> Iterator[str]:
     from redis import Redis
 
     program = _program(servers, "redis-server")
-    port = _free_port()
-    settings = [
-        "--port",
-        port,
-        "--bind",
-        "127.0.0.1",
-        "--dir",
-        directory,
-        "--appendonly",
-        "yes",
-        "--appendfsync",
-        "always",
-    ]
-    with _running([program, *settings], directory) as pid:
+    with redis_server(program=str(program)) as (port, pid):
         client = Redis(port=port)
-        _until(client.ping)
         version = client.info("server")["redis_version"]
         if int(version.partition(".")[0]) < 8:
             raise FileNotFoundError(f"vector sets begin with Redis 8, and {program} is {version}")
@@ -218,8 +198,8 @@ def redis(directory: Path, data: Data, servers: Path | None) -> Iterator[str]:
 def postgres(directory: Path, data: Data, servers: Path | None) -> Iterator[str]:
     import psycopg
 
-    program = _program(servers, "postgres")
-    port = _free_port()
+    program = _program(servers, "postgres").resolve()
+    (port,) = free_ports(1)
     user = "nobody" if os.getuid() == 0 else None  # It refuses to run as root.
     if user:
         shutil.chown(directory, user)
@@ -260,14 +240,7 @@ def _program(servers: Path | None, name: str) -> Path:
     found = shutil.which(name, path=str(servers) if servers else None)
     if found is None:
         raise FileNotFoundError(f"there is no {name} in {servers or 'the PATH'}")
-    return Path(found).resolve()
-
-
-def _free_port() -> int:
-    with socket.socket() as free:
-        free.bind(("127.0.0.1", 0))
-        port: int = free.getsockname()[1]
-        return port
+    return Path(found).absolute()
 
 
 @contextmanager
@@ -306,7 +279,7 @@ def large_collection() -> list[str]:
     held = FaissVectors(Definition(DIMS))
     me = os.getpid()
     directions = rng.normal(size=(40, DIMS)).astype(np.float32)
-    before = _memory_bytes(me)
+    before = rss_bytes(me)
     for at in range(0, LARGE, BATCH):
         places = rng.normal(size=(BATCH, 40)).astype(np.float32)
         held.put(range(at, at + BATCH), places @ directions + 0.5 * rng.normal(size=(BATCH, DIMS)).astype(np.float32))
@@ -314,13 +287,13 @@ def large_collection() -> list[str]:
     own = LARGE * DIMS * 4
 
     def searched_ms(search: Callable[..., object], *servers: int) -> float:
-        began = _cpu_s(servers)
+        began = used_s(servers)
         for _ in range(QUERIES):
             search(query, K, LARGE, None)
-        return (_cpu_s(servers) - began) / QUERIES * 1e3
+        return (used_s(servers) - began) / QUERIES * 1e3
 
     exact_ms = searched_ms(super(FaissVectors, held).search)
-    exact = (_memory_bytes(me) - before) / own
+    exact = (rss_bytes(me) - before) / own
     if not has_faiss():
         raise ImportError("there is no faiss")
 
@@ -331,11 +304,11 @@ def large_collection() -> list[str]:
 
     _until(begin)
     searched_ms(held.search)  # Meanwhile the process gets all vectors.
-    (process,) = map(int, Path(f"/proc/{me}/task/{me}/children").read_text().split())
+    (process,) = children(me)
     node_ms = searched_ms(held.search)
     both_ms = searched_ms(held.search, process)
-    node = (_memory_bytes(me) - before) / own
-    beside = _memory_bytes(process) / 1e6
+    node = (rss_bytes(me) - before) / own
+    beside = rss_bytes(process) / 1e6
     return [
         f"| with {LARGE:,} items of {DIMS} dimensions per node | numpy alone | with faiss |",
         "|---|---|---|",
@@ -343,10 +316,6 @@ def large_collection() -> list[str]:
         f"| node memory for the vectors, relative to their size | {exact:.2f} | {node:.2f} |",
         f"| memory of the faiss process | | {beside:.0f} MB |",
     ]
-
-
-def _memory_bytes(pid: int) -> int:
-    return int(Path(f"/proc/{pid}/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
 
 
 def main() -> None:

@@ -9,13 +9,12 @@ import asyncio
 import os
 from collections import defaultdict
 from collections.abc import Callable
-from pathlib import Path
 from statistics import median
 from typing import Any
 from unittest import mock
 
 import numpy as np
-from bench.search_start import process_cpu_s
+from bench.usage import children, cpu_s
 
 from agi.core.dht.protocol.formats.record import pack
 from agi.core.dht.protocol.formats.vectors import Definition, pack_item
@@ -50,11 +49,11 @@ async def table(vectors: Any, queries: Any) -> list[str]:
 
     async def search_ms(query: Any, wanted: dict[str, Any] | bytes) -> float:
         end, where = (wanted, None) if isinstance(wanted, bytes) else (b"", wanted)
-        began = sum(map(process_cpu_s, pids))
+        began = cpu_s(*pids)
         moment = index.begin(b"", end, 0)
         index.compare(await index.narrow(moment, Filter(where)), query, K)
         index.end(moment)
-        return (sum(map(process_cpu_s, pids)) - began) * 1e3
+        return (cpu_s(*pids) - began) * 1e3
 
     async def measure(numbers: range) -> dict[str, str]:
         first = defaultdict(list)
@@ -72,13 +71,9 @@ async def table(vectors: Any, queries: Any) -> list[str]:
         await asyncio.sleep(0.1)
     if not index.has_process:
         raise TimeoutError("faiss has not started")
-    pids += _children()
+    pids += children(os.getpid())
     helped = await measure(range(ROUNDS, 2 * ROUNDS))
     return [HEAD, *(f"| {name} | {alone[name]} | {helped[name]} |" for name in FILTERS)]
-
-
-def _children() -> list[int]:
-    return [int(pid) for each in Path("/proc/self/task").glob("*/children") for pid in each.read_text().split()]
 
 
 async def _filled(vectors: Any) -> Index:

@@ -11,13 +11,13 @@ import os
 import subprocess
 import sys
 import threading
-import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
 import numpy as np
+from bench.usage import tree_cpu_s
 
 K = 10
 BATCH = 1000
@@ -92,30 +92,13 @@ def _opened(store: str, directory: Path) -> Iterator[tuple[Search, list[int]]]:
         yield (lambda query, where: notes.search(query, K, where=where)), node
 
 
-def _cpu_s(nodes: list[int]) -> float:
-    """The CPU time of this process, these nodes, and their descendants."""
-    found = [os.getpid(), *nodes]
-    total = 0.0
-    for pid in found:
-        for children in Path(f"/proc/{pid}/task").glob("*/children"):
-            found += [child for child in map(int, children.read_text().split()) if child not in found]
-        exited = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[13:15]
-        total += process_cpu_s(pid) + sum(map(int, exited)) / os.sysconf("SC_CLK_TCK")
-    return total
-
-
-def process_cpu_s(pid: int) -> float:
-    """Reads the clock that clock_getcpuclockid(3) names on Linux, since /proc counts in steps of 10 ms."""
-    return time.clock_gettime(~pid << 3 | 2)
-
-
 def measure(store: str, directory: Path) -> str:
     queries = np.load(directory / "queries.npy")
     importlib.import_module("chromadb" if store == "chroma" else "agi.core.dht.client.sync.client")
-    imported_s = _cpu_s([])
+    imported_s = tree_cpu_s(os.getpid())
     with _opened(store, directory) as (search, nodes):
         search(queries[0], None)
-        first_s = _cpu_s(nodes)
+        first_s = tree_cpu_s(os.getpid(), *nodes)
         cells = [f"{first_s - imported_s:.2f}", f"{first_s:.2f}"]
         for query in queries[:WARM_UP]:  # Meanwhile the faiss helper starts, and gets its vectors.
             search(query, None)
@@ -125,10 +108,10 @@ def measure(store: str, directory: Path) -> str:
             search(queries[0], where)
         for some in np.split(queries[-QUERIES:], ROUNDS):  # In turns, so that the host's load affects all alike.
             for place, where in enumerate(FILTERS):
-                before = _cpu_s(nodes)
+                before = tree_cpu_s(os.getpid(), *nodes)
                 for query in some:
                     search(query, where)
-                spent_s[place] += _cpu_s(nodes) - before
+                spent_s[place] += tree_cpu_s(os.getpid(), *nodes) - before
     return " | ".join([*cells, *(f"{each / QUERIES * 1e3:.1f}" for each in spent_s)])
 
 

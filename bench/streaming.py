@@ -29,6 +29,7 @@ from pathlib import Path
 from unittest import mock
 
 import uvloop
+from bench import usage
 from bench.machine import provenance
 
 from agi.core.dht.client import DHTClient
@@ -67,10 +68,9 @@ class Run:
         for node in self.cluster.nodes:
             if node is not None and node.alive:
                 with contextlib.suppress(OSError):
-                    process = Path(f"/proc/{node.process.pid}")
-                    ticks = sum(map(int, (process / "stat").read_text().rpartition(")")[2].split()[11:13]))
-                    read = int((process / "io").read_text().split()[1])
-                    self._used[node.process.pid] = ticks / os.sysconf("SC_CLK_TCK"), read
+                    pid = node.process.pid
+                    read = int(Path(f"/proc/{pid}/io").read_text().split()[1])
+                    self._used[pid] = usage.cpu_s(pid), read
         return sum(cpu_s for cpu_s, _ in self._used.values()), sum(read for _, read in self._used.values())
 
     async def follow(self) -> None:

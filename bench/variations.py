@@ -12,6 +12,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 import itertools
+import os
 import subprocess
 import sys
 import tempfile
@@ -28,6 +29,7 @@ import uvloop
 from bench import pages
 from bench.machine import provenance
 from bench.transport import OVER_TCP
+from bench.usage import cpu_s
 
 from agi.core.dht import DHTClient, SyncDHTClient, Transaction
 from agi.core.dht.local import LocalCluster
@@ -50,10 +52,6 @@ class Case:
     keys: list[str]
     ttl_s: float | None = None
 
-    def cpu_s(self) -> float:
-        # The id of a process's CPU-time clock, as in clock_getcpuclockid(3).
-        return time.process_time() + sum(time.clock_gettime((~pid << 3) | 2) for pid in self.pids)
-
     async def cost_us(self, operation: str, callers: str, seconds: float) -> float:
         tasks = CALLERS[callers]
         keys = itertools.cycle(self.keys) if self.keys else (f"bench:new:{number}" for number in _fresh)
@@ -69,12 +67,12 @@ class Case:
         async def caller() -> list[object]:
             return [await call(key) for key in turns()]
 
-        began = self.cpu_s()
+        began = cpu_s(os.getpid(), *self.pids)
         if tasks:
             results = [*itertools.chain(*await asyncio.gather(*(caller() for _ in range(tasks))))]
         else:
             results = await asyncio.to_thread(lambda: [call(key) for key in turns()])
-        used_s = self.cpu_s() - began
+        used_s = cpu_s(os.getpid(), *self.pids) - began
         if operation == "get" and set(results) != {VALUE if self.keys else None}:
             raise AssertionError("a get returned a wrong value")
         return used_s / len(results) * 1e6

@@ -16,6 +16,7 @@ from tempfile import TemporaryDirectory
 
 import uvloop
 from bench.machine import provenance
+from bench.usage import cpu_s
 
 from agi.core.dht import DHTClient
 from agi.core.dht.local import LocalCluster
@@ -56,11 +57,6 @@ async def watch(clients: int, puts: int, addresses: list[str]) -> None:
         begun = time.process_time()
         print("ready", flush=True)
     print(json.dumps({"told": told, "cpu_s": time.process_time() - begun - idle_s}), flush=True)
-
-
-def cpu_s(pid: int) -> float:
-    """Returns the processor time of a process so far."""
-    return time.clock_gettime((~pid << 3) | 2)  # The id of its CPU clock on Linux; /proc counts in steps of 10 ms.
 
 
 async def main(watchers: int, processes: int, puts: int) -> None:

@@ -6,14 +6,15 @@ The CPU time is that of the client and the node. The node syncs each chunk to di
 from __future__ import annotations
 
 import argparse
+import os
 import tempfile
-import time
 from pathlib import Path
 from typing import Any
 
 import numpy
 import zarr
 from bench.machine import provenance
+from bench.usage import cpu_s
 
 from agi.core.dht.integrations.fsspec import DHTFileSystem
 from agi.core.dht.local_mode.lock_files import listener
@@ -21,16 +22,13 @@ from agi.core.dht.local_mode.lock_files import listener
 CHUNK_FLOATS = 512
 
 
-def cpu_s(node: int | None) -> float:
-    return time.process_time() + (time.clock_gettime((~node << 3) | 2) if node else 0)  # The clock of that process.
-
-
 def measure(place: dict[str, Any], data: numpy.ndarray, node: int | None) -> str:
-    began = cpu_s(node)
+    pids = [pid for pid in (os.getpid(), node) if pid]
+    began = cpu_s(*pids)
     zarr.create_array(**place, data=data, chunks=(1, CHUNK_FLOATS))
-    written = cpu_s(node)
+    written = cpu_s(*pids)
     back = zarr.open_array(**place, mode="r")[:]
-    read = cpu_s(node)
+    read = cpu_s(*pids)
     assert (back == data).all()
     return f"{written - began:.1f} | {read - written:.1f}"
 

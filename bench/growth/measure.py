@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import gc
 import random
-import resource
 import time
 from collections import Counter
 
@@ -60,11 +59,11 @@ async def measure(client: DHTClient, cell: Cell, kind: str, seconds: float, seed
     refused: Counter[str] = Counter()
     gc.collect()  # A measurement must not pay for the garbage of the one before it.
     before = cpu_s(await client.stats())
-    own_before = _own_cpu_s()
+    own_before = time.process_time()
     start = time.perf_counter()
     await _run(client, cell, kind, seconds, seed + 1, latencies, refused)
     elapsed = time.perf_counter() - start
-    own = _own_cpu_s() - own_before
+    own = time.process_time() - own_before
     after = cpu_s(await client.stats())
     latencies.sort()
     count = len(latencies)
@@ -120,8 +119,3 @@ async def _run(
     async with asyncio.timeout(seconds + GRACE_S), asyncio.TaskGroup() as group:
         for number in range(cell.callers):
             group.create_task(caller(number))
-
-
-def _own_cpu_s() -> float:
-    used = resource.getrusage(resource.RUSAGE_SELF)
-    return used.ru_utime + used.ru_stime

@@ -28,9 +28,8 @@ FULL_TURN_S = 900.0
 QUICK_SKIPS = (
     *(peer.facts.name for peer in PEERS if peer.facts.name.endswith(("-always", "-fsync"))),
     "etcd-rust",
-    "dragon",
 )
-"""Peers that a quick run leaves out unless asked: second variants, and those that poll with too many processes."""
+"""Peers that a quick run leaves out unless asked, because they are second variants."""
 QUICK_ROUNDS = 3
 QUICK_SECONDS = 0.4
 QUICK_KEYS = BATCH_KEYS

@@ -15,10 +15,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Protocol
 
-from bench.peers.cells import Cell, Plan, Sample
-
 CALLERS_MAX = 256
-"""Pools of connections and threads have room for this many callers."""
+"""Pools of connections have room for this many callers."""
 CALL_TIMEOUT_S = 15.0
 """For clients that take their own timeout. Each cell has another one."""
 SERVER_FOLDERS = ("/usr/sbin", "/sbin")
@@ -49,12 +47,7 @@ class Facts:
     programs: tuple[str, ...] = ()
     """Programs that the machine must have. The Debian packages in `packages` contain them."""
     packages: tuple[str, ...] = ()
-    threads: bool = False
-    """Whether the client is synchronous, or works in its own thread."""
     value_bytes_max: int = 1 << 20
-    callers_max: int = CALLERS_MAX
-    keys_max: int = 1 << 30
-    """Limits the keys of each value size, for peers that take long to store them."""
     lacks: Mapping[str, str] = field(default_factory=dict)
     """Maps each missing workload to the reason."""
     note: str = ""
@@ -68,8 +61,6 @@ class Calls:
     put: Callable[[str, bytes], Awaitable[object]] | None = None
     get_many: Callable[[list[str]], Awaitable[list[bytes | None]]] | None = None
     put_many: Callable[[dict[str, bytes]], Awaitable[object]] | None = None
-    fill: Callable[[dict[str, bytes]], Awaitable[object]] | None = None
-    """Stores keys that do not exist yet, if that differs from `put_many`."""
     swap_begin: Callable[[str, bytes], Awaitable[Any]] | None = None
     """Creates a key. Returns the state that the next `swap` of it expects."""
     swap: Callable[[str, Any, bytes], Awaitable[Any]] | None = None
@@ -86,13 +77,11 @@ Connect = Callable[[], AbstractAsyncContextManager[Calls]]
 
 @dataclass(frozen=True, slots=True)
 class Running:
-    """A peer whose servers run. It has `fill` and `measure` if the load must run in another process."""
+    """A peer whose servers run."""
 
-    calls: Calls | None
+    calls: Calls
     pids: tuple[int, ...]
     """The pids of its servers, without their children."""
-    fill: Callable[[Plan], Awaitable[None]] | None = None
-    measure: Callable[[Plan, Cell, int], Awaitable[Sample]] | None = None
     connect: Connect | None = None
     """Connects a further client. It can be sent to another process."""
 

@@ -12,16 +12,16 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import os
 import random
-import resource
 import time
 from collections import Counter
 from collections.abc import Awaitable, Callable
-from pathlib import Path
 
 from bench.peers.base import Calls, Facts, PeerFailed
 from bench.peers.cells import Cell, Plan, Sample
 from bench.peers.processes import cost
+from bench.usage import rss_bytes
 
 from agi.core.dht.cli.loadgen import WORKLOADS as READ_SHARES
 from agi.core.dht.protocol.latency import quantile
@@ -61,17 +61,12 @@ QUICK = tuple(
 )
 
 
-def refusal(facts: Facts, calls: Calls | None, cell: Cell) -> str:
-    """Returns why a peer cannot run a cell, or an empty string. If another process has the `calls`, only the peer's
-    facts tell."""
+def refusal(facts: Facts, calls: Calls, cell: Cell) -> str:
+    """Returns why a peer cannot run a cell, or an empty string."""
     if cell.workload in facts.lacks:
         return facts.lacks[cell.workload]
     if cell.value_bytes > facts.value_bytes_max:
         return f"values of at most {facts.value_bytes_max:,} bytes"
-    if cell.callers > facts.callers_max:
-        return f"at most {facts.callers_max} callers"
-    if calls is None:
-        return ""
     needs: dict[str, tuple[object, ...]] = {
         "c": (calls.get,),
         "put": (calls.put,),
@@ -86,7 +81,7 @@ def refusal(facts: Facts, calls: Calls | None, cell: Cell) -> str:
 
 async def fill(calls: Calls, facts: Facts, plan: Plan) -> None:
     """Stores every key that the cells read. Raises PeerFailed if it takes too long."""
-    store = calls.fill or calls.put_many
+    store = calls.put_many
     try:
         async with asyncio.timeout(FILL_TIMEOUT_S):
             for size in sorted({cell.value_bytes for cell in plan.cells}):
@@ -140,7 +135,7 @@ async def measure(calls: Calls, pids: tuple[int, ...], plan: Plan, cell: Cell, s
             await asyncio.gather(*(prepare() for prepare, _ in pairs))
             gc.collect()  # A peer must not pay for the garbage of the one before it.
             before = cost(pids)
-            cpu_before = _cpu_s()
+            cpu_before = time.process_time()
             start = time.perf_counter()
             async with asyncio.TaskGroup() as group:
                 for number, (_, step) in enumerate(pairs):
@@ -148,7 +143,7 @@ async def measure(calls: Calls, pids: tuple[int, ...], plan: Plan, cell: Cell, s
     except TimeoutError:
         raise PeerFailed(f"{cell.name}: calls did not end within {CELL_GRACE_S:g} s more") from None
     elapsed = time.perf_counter() - start
-    cpu_after = _cpu_s()
+    cpu_after = time.process_time()
     after = cost(pids)
     operations = sum(counts)
     if not operations or errors.total() > ERROR_SHARE_MAX * len(latencies):
@@ -162,7 +157,7 @@ async def measure(calls: Calls, pids: tuple[int, ...], plan: Plan, cell: Cell, s
         server_cpu_us=round((after.cpu_s - before.cpu_s) * 1e6 / operations, 2),
         client_cpu_us=round((cpu_after - cpu_before) * 1e6 / operations, 2),
         server_rss_mib=round(after.rss_bytes / (1 << 20), 1),
-        client_rss_mib=round(_rss_bytes() / (1 << 20), 1),
+        client_rss_mib=round(rss_bytes(os.getpid()) / (1 << 20), 1),
         errors=dict(errors),
     )
 
@@ -299,12 +294,3 @@ def _check(found: list[bytes] | list[bytes | None], size: int) -> None:
 
 def _value(size: int) -> bytes:
     return random.Random(size).randbytes(size)
-
-
-def _cpu_s() -> float:
-    used = resource.getrusage(resource.RUSAGE_SELF)
-    return used.ru_utime + used.ru_stime
-
-
-def _rss_bytes() -> int:
-    return int(Path("/proc/self/statm").read_text().split()[1]) * resource.getpagesize()

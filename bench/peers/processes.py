@@ -9,14 +9,13 @@ import secrets
 import shutil
 import signal
 import socket
-import time
-from collections import defaultdict
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Self
 
 from bench.peers.base import PeerFailed, program
+from bench.usage import rss_bytes, tree_cpu_s, with_descendants
 
 START_TIMEOUT_S = 40.0
 STOP_TIMEOUT_S = 10.0
@@ -27,8 +26,6 @@ MARK = "BENCH_PEERS_TURN"
 """An environment variable that tags every process of a peer's turn, even a daemonized one."""
 PORT_TRIES_MAX = 200
 HOST = "127.0.0.1"
-ROOT = Path(__file__).parents[2]
-"""The root of this project. Node processes that are modules of it need it on their path."""
 
 
 class Servers:
@@ -50,9 +47,9 @@ class Servers:
         return tuple(process.pid for process in self._processes.values())
 
     async def spawn(
-        self, name: str, *command: str | Path | int, env: Mapping[str, str] | None = None, session: bool = True
+        self, name: str, *command: str | Path | int, env: Mapping[str, str] | None = None
     ) -> asyncio.subprocess.Process:
-        """Starts a process whose output goes to NAME.log. Without `session` it stays in this process's session."""
+        """Starts a process whose output goes to NAME.log."""
         path = program(str(command[0])) or str(command[0])
         with (self.folder / f"{name}.log").open("ab") as log:
             process = await asyncio.create_subprocess_exec(
@@ -64,7 +61,7 @@ class Servers:
                 stderr=log,
                 cwd=self.folder,
                 env={**os.environ, **(env or {}), MARK: self.mark},
-                start_new_session=session,  # Ctrl-C must reach only the harness, which stops its servers.
+                start_new_session=True,  # Ctrl-C must reach only the harness, which stops its servers.
             )
         self._processes[name] = process
         self._commands[name] = command
@@ -140,19 +137,18 @@ async def _connects(port: int) -> bool:
     return True
 
 
-def free_ports(count: int, *, also: int = 0, udp: bool = False) -> list[int]:
+def free_ports(count: int, *, also: int = 0) -> list[int]:
     """Returns ports that are free now. With `also`, the ports that much above are free too. Raises PeerFailed."""
-    kind = socket.SOCK_DGRAM if udp else socket.SOCK_STREAM
     held: list[socket.socket] = []
     ports: list[int] = []
     try:
         for _ in range(PORT_TRIES_MAX):
-            first = _bind(0, kind)
+            first = _bind(0)
             assert first is not None  # The kernel chose the port.
             held.append(first)
             port = int(first.getsockname()[1])
             if also:
-                second = _bind(port + also, kind) if port + also < 1 << 16 else _bind_low(also, kind, held)
+                second = _bind(port + also) if port + also < 1 << 16 else _bind_low(also, held)
                 if second is None:
                     continue
                 held.append(second)
@@ -166,11 +162,11 @@ def free_ports(count: int, *, also: int = 0, udp: bool = False) -> list[int]:
     raise PeerFailed(f"no {count} free ports found")
 
 
-def _bind_low(also: int, kind: socket.SocketKind, held: list[socket.socket]) -> socket.socket | None:
+def _bind_low(also: int, held: list[socket.socket]) -> socket.socket | None:
     """Binds a pair of ports that begins from the upper one, because the kernel's own range may end too near the top."""
-    second = _bind(0, kind)
+    second = _bind(0)
     assert second is not None
-    first = _bind(int(second.getsockname()[1]) - also, kind)
+    first = _bind(int(second.getsockname()[1]) - also)
     if first is None:
         second.close()
         return None
@@ -178,8 +174,8 @@ def _bind_low(also: int, kind: socket.SocketKind, held: list[socket.socket]) -> 
     return second
 
 
-def _bind(port: int, kind: socket.SocketKind) -> socket.socket | None:
-    each = socket.socket(type=kind)
+def _bind(port: int) -> socket.socket | None:
+    each = socket.socket()
     try:
         each.bind((HOST, port))
     except OSError:
@@ -214,42 +210,5 @@ class Cost:
 def cost(pids: tuple[int, ...]) -> Cost:
     """Returns the cost of these processes and all their descendants. This process never counts, even if it is one of
     them."""
-    own = os.getpid()
-    children: dict[int, list[int]] = defaultdict(list)
-    stats: dict[int, list[str]] = {}
-    for entry in Path("/proc").iterdir():
-        fields = _stat(entry) if entry.name.isdigit() else None
-        if fields:
-            stats[int(entry.name)] = fields
-            children[int(fields[1])].append(int(entry.name))
-    cpu_s = 0.0
-    pages = 0
-    todo = [pid for pid in pids if pid in stats]
-    seen = {own}
-    while todo:
-        pid = todo.pop()
-        if pid in seen:
-            continue
-        seen.add(pid)
-        # This includes children that have ended, because redis forks to save.
-        cpu_s += _cpu_s(pid, stats[pid]) + sum(map(int, stats[pid][13:15])) / os.sysconf("SC_CLK_TCK")
-        pages += int(stats[pid][21])
-        todo += children[pid]
-    return Cost(cpu_s, pages * os.sysconf("SC_PAGE_SIZE"))
-
-
-def _cpu_s(pid: int, stat: list[str]) -> float:
-    """Reads a process's CPU clock, because ticks of 10 ms are too coarse for a nearly idle server."""
-    try:
-        return time.clock_gettime(~pid << 3 | 2)  # The id that clock_getcpuclockid(3) returns on Linux.
-    except OSError:  # The process has just ended.
-        return sum(map(int, stat[11:13])) / os.sysconf("SC_CLK_TCK")
-
-
-def _stat(entry: Path) -> list[str]:
-    """Returns the fields of /proc/PID/stat after the name, which may contain anything. The list is empty if the process
-    is gone."""
-    try:
-        return (entry / "stat").read_text().rpartition(")")[2].split()
-    except OSError:
-        return []
+    others = set(pids) - {os.getpid()}
+    return Cost(tree_cpu_s(*others), rss_bytes(*with_descendants(*others)))

@@ -85,7 +85,7 @@ def _fastest(results: Results) -> str:
 
 def _cpu(results: Results) -> str:
     rows = [
-        [_title(peer), *(_both(peer, cell, "server_cpu_us", "client_cpu_us", " + ") for cell in MIXED)]
+        [peer.title, *(_both(peer, cell, "server_cpu_us", "client_cpu_us", " + ") for cell in MIXED)]
         for peer in results.peers.values()
         if any(peer.cells.get(cell) for cell in MIXED)
     ]
@@ -101,13 +101,9 @@ def _warning(results: Results) -> str:
     )
 
 
-def _title(peer: Named) -> str:
-    return f"{peer.title} (threads)" if peer.threads else peer.title
-
-
 def _peers(results: Results) -> str:
     rows = [
-        [_title(peer), peer.guarantee, peer.durability, ", ".join(peer.versions) or NONE, peer.note or NONE]
+        [peer.title, peer.guarantee, peer.durability, ", ".join(peer.versions) or NONE, peer.note or NONE]
         for peer in results.peers.values()
     ]
     return (
@@ -157,7 +153,7 @@ def _workloads(results: Results) -> list[str]:
             rows = []
             for peer in results.peers.values():
                 if any(peer.cells.get(cell) for cell in cells):
-                    row = [_title(peer), *_ops(results, cells, peer)]
+                    row = [peer.title, *_ops(results, cells, peer)]
                     rows.append([*row, *_cost(peer)] if costly else row)
             if rows:
                 parts.append(f"### {name}, {_size(size)}\n\n" + table(head, rows))
@@ -194,7 +190,7 @@ def _others(results: Results) -> str:
         head = [f"{what} a second", *(_callers(cell) for cell in own), f"p50 / p99 ms, {_callers(own[0])}"]
         rows = [
             [
-                _title(peer),
+                peer.title,
                 *_ops(results, own, peer),
                 f"{_median(peer, own[0], 'p50_ms')} / {_median(peer, own[0], 'p99_ms')}",
             ]
@@ -214,7 +210,7 @@ def _ratios(results: Results) -> str:
         ours = results.peers[peer.against]
         rows.append(
             [
-                f"{ours.title} / {_title(peer)}",
+                f"{ours.title} / {peer.title}",
                 *(NONE if each is None else f"{each:.2f}" for each in ratios(results, name)),
             ]
         )
@@ -231,7 +227,7 @@ def _wins(results: Results) -> str:
     for name, peer in results.peers.items():
         if found := wins(results, name):
             each = "; ".join(f"{cell_name(cell)} ({value:.2f})" for cell, value in found.items())
-            lines.append(f"- {_title(peer)} against {results.peers[peer.against].title}: {each}\n")
+            lines.append(f"- {peer.title} against {results.peers[peer.against].title}: {each}\n")
     if not lines:
         return ""
     return "### Where a peer is faster\n\nOur throughput divided by the peer's is in brackets.\n\n" + "".join(lines)

@@ -13,7 +13,6 @@ class Named(msgspec.Struct):
     guarantee: str
     durability: str
     against: str
-    threads: bool
     note: str
     versions: list[str]
     cells: dict[str, list[Sample]] = {}

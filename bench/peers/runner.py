@@ -13,8 +13,8 @@ from pathlib import Path
 
 from bench.machine import busy_share, provenance, server_version
 from bench.peers import bare
-from bench.peers.base import Facts, Peer, PeerFailed, Running, missing
-from bench.peers.cells import Cell, Plan, Sample
+from bench.peers.base import Facts, Peer, PeerFailed, missing
+from bench.peers.cells import Plan
 from bench.peers.loads import fill, measure, refusal
 from bench.peers.results import Named, Results
 
@@ -107,7 +107,6 @@ async def run(peers: Sequence[Peer], options: Options) -> Results:
 async def _turn(peer: Peer, plan: Plan, number: int, results: Results) -> None:
     """Starts, fills, warms up, measures every cell and stops. Raises PeerFailed, or the client's errors."""
     facts = peer.facts
-    plan = replace(plan, keys=min(plan.keys, facts.keys_max))
     named = results.peers.setdefault(facts.name, _named(facts))
     with tempfile.TemporaryDirectory(prefix="peers-", ignore_cleanup_errors=True) as name:
         async with AsyncExitStack() as stack:
@@ -116,17 +115,18 @@ async def _turn(peer: Peer, plan: Plan, number: int, results: Results) -> None:
                     running = await stack.enter_async_context(peer.running(Path(name)))
             except TimeoutError:
                 raise PeerFailed(f"it did not start within {START_TIMEOUT_S:g} s") from None
-            await _fill(running, facts, plan)
+            if running.calls.put is not None:
+                await fill(running.calls, facts, plan)
             refusals = {cell: refusal(facts, running.calls, cell) for cell in plan.cells}
             named.lacks.update({cell.name: why for cell, why in refusals.items() if why})
             cells = [cell for cell, why in refusals.items() if not why]
             # This opens the connections of a pool before the first cell with this many callers.
             warm = replace(cells[0], callers=max(cell.callers for cell in cells))
-            await _measure(running, replace(plan, seconds=WARM_S), warm, WARM_SEED)
+            await measure(running.calls, running.pids, replace(plan, seconds=WARM_S), warm, WARM_SEED)
             failures = 0
             for cell in cells:
                 try:
-                    sample = await _measure(running, plan, cell, number)
+                    sample = await measure(running.calls, running.pids, plan, cell, number)
                 except TimeoutError:  # The turn timed out.
                     raise
                 except Exception as error:  # The preparation raises any error of the client.
@@ -138,20 +138,6 @@ async def _turn(peer: Peer, plan: Plan, number: int, results: Results) -> None:
                     named.cells.setdefault(cell.name, []).append(sample)
 
 
-async def _fill(running: Running, facts: Facts, plan: Plan) -> None:
-    if running.fill is not None:
-        await running.fill(plan)
-    elif running.calls is not None and running.calls.put is not None:
-        await fill(running.calls, facts, plan)
-
-
-async def _measure(running: Running, plan: Plan, cell: Cell, seed: int) -> Sample:
-    if running.measure is not None:
-        return await running.measure(plan, cell, seed)
-    assert running.calls is not None  # One of the two always exists.
-    return await measure(running.calls, running.pids, plan, cell, seed)
-
-
 def _named(facts: Facts) -> Named:
     versions = [f"{name} {metadata.version(name)}" for name in facts.distributions]
     versions += filter(None, map(server_version, facts.packages))
@@ -160,7 +146,6 @@ def _named(facts: Facts) -> Named:
         facts.guarantee,
         facts.durability,
         facts.against,
-        facts.threads,
         facts.note,
         versions,
         replicated=facts.replicated,

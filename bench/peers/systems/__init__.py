@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from bench.peers.base import Peer
-from bench.peers.systems import dragon, etcd, kademlia, memcached, nats, ours, pysyncobj, redis, tarantool, zookeeper
+from bench.peers.systems import etcd, nats, ours, redis, tarantool
 
 PEERS: tuple[Peer, ...] = (
     *ours.PEERS,
@@ -11,11 +11,6 @@ PEERS: tuple[Peer, ...] = (
     *tarantool.PEERS,
     *etcd.PEERS,
     *nats.PEERS,
-    *zookeeper.PEERS,
-    *memcached.PEERS,
-    *dragon.PEERS,
-    *pysyncobj.PEERS,
-    *kademlia.PEERS,
 )
 
 

@@ -63,7 +63,7 @@ class Standalone:
 
         async with Servers(directory) as servers:
             (port,) = free_ports(1)
-            await _spawn(servers, "redis", port, self.fsync)
+            await spawn(servers, "redis", port, self.fsync)
             await servers.listening("redis", port)
             pool = client_library.BlockingConnectionPool(
                 host=HOST,
@@ -125,7 +125,7 @@ class Cluster:
             ports = free_ports(PRIMARIES * (1 + REPLICAS), also=BUS_ABOVE)
             options: list[str | int] = ["--cluster-enabled", "yes", "--cluster-node-timeout", NODE_TIMEOUT_MS]
             for number, port in enumerate(ports):
-                await _spawn(servers, f"redis-{number}", port, self.fsync, *options)
+                await spawn(servers, f"redis-{number}", port, self.fsync, *options)
             for number, port in enumerate(ports):
                 await servers.listening(f"redis-{number}", port)
             await _form(ports)
@@ -224,11 +224,13 @@ def _state(number: int, value: bytes) -> bytes:
     return number.to_bytes(8) + value[8:]
 
 
-async def _spawn(servers: Servers, name: str, port: int, fsync: str, *options: str | int) -> None:
+async def spawn(
+    servers: Servers, name: str, port: int, fsync: str, *options: str | int, server: str = "redis-server"
+) -> None:
     directory = servers.folder / name
     await asyncio.to_thread(directory.mkdir)
     basic: list[str | Path | int] = ["--port", port, "--bind", HOST, "--dir", directory, "--save", ""]
-    await servers.spawn(name, "redis-server", *basic, "--appendonly", "yes", "--appendfsync", fsync, *options)
+    await servers.spawn(name, server, *basic, "--appendonly", "yes", "--appendfsync", fsync, *options)
 
 
 async def _form(ports: list[int]) -> None:

@@ -26,6 +26,7 @@ from bench.peers.results import Named, Results, values
 from bench.peers.runner import Options, run
 from bench.peers.systems import PEERS, chosen
 from bench.peers.systems.redis_clients import Command, Pipelines
+from bench.usage import cpu_s, tree_cpu_s
 from waiting import HANG_S
 
 SHORT_S = 0.02
@@ -72,7 +73,7 @@ def in_memory() -> Calls:
         await asyncio.sleep(0)
         return [value for key, value in kept.items() if key.startswith(prefix)]
 
-    return Calls(get, put, get_many, put_many, None, begin, swap, lock, scan)
+    return Calls(get, put, get_many, put_many, begin, swap, lock, scan)
 
 
 class Fake:
@@ -110,7 +111,7 @@ def results(**peers: Named) -> Results:
 
 
 def named(title: str, against: str, cells: dict[str, list[Sample]]) -> Named:
-    return Named(title, "some", "some", against, False, "", ["x 1.0"], cells)
+    return Named(title, "some", "some", against, "", ["x 1.0"], cells)
 
 
 # --- statistics
@@ -181,7 +182,6 @@ def test_missing_prerequisites_are_listed() -> None:
     [
         (facts(lacks={"cas": "it has none"}), Cell("cas", SMALL, 1), "it has none"),
         (facts(value_bytes_max=1000), Cell("a", LARGE, 1), "values of at most 1,000 bytes"),
-        (facts(callers_max=32), Cell("a", SMALL, 256), "at most 32 callers"),
         (facts(), Cell("a", SMALL, 1), ""),
     ],
 )
@@ -343,6 +343,15 @@ def test_resource_usage_includes_children_but_excludes_the_benchmark_process() -
         assert cost((os.getpid(),)).rss_bytes == 0, "this process is the client"
 
 
+def test_cpu_time_includes_descendants_that_have_ended() -> None:
+    busy = "import time\nwhile time.process_time() < 0.3: pass"
+    program = f"import subprocess, sys; subprocess.run([sys.executable, '-c', {busy!r}]); print(flush=True); input()"
+    with subprocess.Popen([sys.executable, "-c", program], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as parent:
+        parent.stdout.readline()
+        assert tree_cpu_s(parent.pid) - cpu_s(parent.pid) > 0.25
+        parent.communicate(b"\n")
+
+
 # --- the bare loop
 
 
@@ -479,6 +488,8 @@ def test_every_benchmark_states_its_version_and_machine() -> None:
     parts = {
         "__main__",
         "machine",
+        "redis_server",
+        "usage",
         "bare_quorum",
         "bytecodes",
         "minio",

@@ -18,7 +18,7 @@ CELLS = tuple(
     [Cell(load, SMALL, 1) for load in ("a", "put", "cas", "lock", "batch_put", "batch_get", "scan")]
     + [Cell("a", SMALL, 8)]
 )
-BEST_FIRST = ("redis-standalone-everysec", "memcached", "etcd", "nats", "zookeeper")
+BEST_FIRST = ("redis-standalone-everysec", "etcd", "nats")
 """The lightest servers come first."""
 ROOT = Path(__file__).parents[4]
 
