@@ -12,6 +12,7 @@ import click
 import pytest
 
 from agi.core.dht.cli.app import app
+from agi.core.dht.runtime.entry_point import count_options
 
 ROOT = Path(__file__).parents[4]
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]
@@ -30,6 +31,6 @@ def test_documented_command_lines_parse() -> None:
             _, command, arguments = app.resolve_command(context, list(words))
             while isinstance(command, click.Group):
                 _, command, arguments = command.resolve_command(context, arguments)
-            command.make_parser(click.Context(command, context, **command.context_settings)).parse_args(arguments)
+            count_options(click.Context(command, context, **command.context_settings), arguments)
         except click.UsageError as error:
             pytest.fail(f"agi-dht {line}: {error}")

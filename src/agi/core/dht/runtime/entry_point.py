@@ -85,16 +85,17 @@ def check_repeated_options(command: click.Command, arguments: Sequence[str], nam
     """Warns if a repeated option overrides its earlier value. Raises UsageError for options that exclude each other, or
     if the command would do only a part of its job, as with `delete --prefix a --prefix b`."""
     context = click.Context(command, info_name=name, resilient_parsing=True, **_HELP, **command.context_settings)
-    _, rest, order = command.make_parser(context).parse_args(list(arguments))
+    counts, rest = count_options(context, arguments)
     seen: dict[str | None, click.Option] = {}
-    for option in (param for param in order if isinstance(param, click.Option)):
+    for option, count in counts.items():
         first = option.opts[0]
-        earlier = seen.get(option.name)
-        seen[option.name] = option
-        if earlier is None or option.multiple:
+        earlier = seen.setdefault(option.name, option)
+        if option.multiple:
             continue
         if earlier is not option:
             context.fail(f"{earlier.opts[0]} cannot be combined with {first}")
+        if count == 1:
+            continue
         is_number = isinstance(option.type, click.types.IntParamType | click.types.FloatParamType)
         if f"{name.split()[-1]} {first}" in _UNREPEATABLE_OPTIONS:
             context.fail(f"{first} may be given only once")
@@ -102,6 +103,36 @@ def check_repeated_options(command: click.Command, arguments: Sequence[str], nam
             click.echo(f"warning: {first} has no effect if it is given again later", err=True)
     if isinstance(command, click.Group) and rest and rest[0] in command.commands:
         check_repeated_options(command.commands[rest[0]], rest[1:], f"{name} {rest[0]}")
+
+
+def count_options(context: click.Context, arguments: Sequence[str]) -> tuple[dict[click.Option, int], list[str]]:
+    """Returns how often each option of the context's command is given, in the order of first use, and the other words.
+
+    click keeps only an option's last value, so this parses the words for a stand-in whose options keep them all. It
+    converts no value and runs none of the command's callbacks. Raises UsageError, unless the context is resilient.
+    """
+    counts: dict[click.Option, int] = {}
+
+    def stand_in(number: int, option: click.Option) -> click.Option:
+        def record(_context: click.Context, _parameter: click.Parameter, given: Any) -> None:
+            if given:
+                counts[option] = given if option.is_flag else len(given)
+
+        names = [f"option_{number}", *option.opts, *option.secondary_opts]
+        if option.is_flag:
+            return click.Option(names, count=True, callback=record)
+        return click.Option(names, multiple=True, nargs=option.nargs, type=click.UNPROCESSED, callback=record)
+
+    options = [each for each in context.command.get_params(context) if isinstance(each, click.Option)]
+    command = click.Command(None, params=[stand_in(*each) for each in enumerate(options)], add_help_option=False)
+    parsed = command.make_context(
+        context.info_name,
+        list(arguments),
+        resilient_parsing=context.resilient_parsing,
+        allow_interspersed_args=context.allow_interspersed_args,
+        allow_extra_args=True,
+    )
+    return counts, parsed.args
 
 
 def open_streams() -> None:

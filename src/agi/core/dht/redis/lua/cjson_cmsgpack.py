@@ -10,6 +10,7 @@ import json
 import re
 import struct
 from collections.abc import Callable
+from functools import cache
 from typing import Any
 
 from agi.core.dht.redis.resp.replies import RedisError
@@ -21,8 +22,15 @@ NULL = object()
 """Represents JSON null, because a Lua table cannot hold nil."""
 
 
+@cache
+def _table_class() -> type:
+    from lupa import lua51  # type: ignore[import-untyped]  # an optional dependency
+
+    return type(lua51.LuaRuntime().table())
+
+
 def is_table(value: object) -> bool:
-    return type(value).__name__ == "_LuaTable"
+    return isinstance(value, _table_class())
 
 
 # --- JSON
