@@ -15,12 +15,13 @@ import random
 from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 from agi.core.dht.client import DHTClient, JobHandle, Queue
 from agi.core.dht.client.queues.queue import manager_of
 from agi.core.dht.errors import JobLost, NotFound
 from agi.core.dht.queues.records import job_id_for_key, record_of
+from agi.core.dht.queues.store import QueueStore
 from agi.core.dht.runtime.tasks import all_of
 from agi.core.dht.testing.checks import Finding
 from agi.core.dht.testing.host import Host
@@ -75,7 +76,7 @@ class GraphsRun(QueueRun):
         queues = {name: client.queue(name, lease=LEASE_S, tries=TRIES) for name in QUEUES}
         if host is not self.judge:
             for steps in (each for queue in queues.values() for each in (queue._adding, queue._working)):
-                steps.store = CrashingStore(steps.store, host, rng, self)
+                steps.store = cast(QueueStore, CrashingStore(steps.store, host, rng, self))
             resolver: Any = manager_of(client).resolver
             resolver._store = CrashingStore(resolver._store, host, rng, self)
         self._queues[queues["jobs"]] = queues

@@ -18,12 +18,13 @@ from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 from agi.core.dht.client import DHTClient, Queue, Transaction
 from agi.core.dht.errors import DHTError, OutcomeUnknown
 from agi.core.dht.protocol.registers.queues import head_of
 from agi.core.dht.queues.operations import QueueSteps
+from agi.core.dht.queues.store import QueueStore
 from agi.core.dht.testing.checks import Finding
 from agi.core.dht.testing.host import Host
 from agi.core.dht.testing.scenario import Profile, Scenario, Turn
@@ -118,7 +119,7 @@ class QueueRun(ProgramsRun):
         queue = client.queue("jobs", lease=LEASE_S, tries=TRIES)
         for steps in (queue._adding, queue._working):
             assert isinstance(steps, QueueSteps)
-            steps.store = CrashingStore(steps.store, host, rng, self)
+            steps.store = cast(QueueStore, CrashingStore(steps.store, host, rng, self))
         return queue
 
     async def _produce(self, client: DHTClient, queue: Queue, rng: random.Random) -> None:

@@ -48,7 +48,7 @@ def test_finished_queues_cost_no_requests_and_are_then_removed(page_keys: int, m
         await cluster.down(0)
         await cluster.up(0)
         await cluster.connected()
-        with mock.patch.object(NodeQueueStore, "_known") as request:
+        with mock.patch.object(NodeQueueStore, "_retry") as request:
             assert await poll(cluster) == dict.fromkeys(names, (0, 0, 0))
         assert not request.called
         assert (await client.queue(names[2]).status()).done == 1
