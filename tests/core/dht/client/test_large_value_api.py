@@ -20,7 +20,7 @@ from agi.core.dht.client.api import chunk_store, large_values, scan
 from agi.core.dht.client.api.base import core_of
 from agi.core.dht.client.api.chunk_store import ChunkStore
 from agi.core.dht.errors import BatchError, OutcomeUnknown, StorageFull
-from agi.core.dht.parts.large import WORK_PREFIX
+from agi.core.dht.parts.large import OUTLIVE_S, WORK_PREFIX
 from agi.core.dht.parts.reassembly import MANIFESTS
 from agi.core.dht.protocol.registers.consensus import IF_VERSION, PUT, State
 from agi.core.dht.protocol.registers.exactly_once import outcome
@@ -90,7 +90,7 @@ async def test_plain_and_large_values_replace_each_other() -> None:
 
 
 async def test_chunks_expire_with_their_manifest(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(chunk_store, "OUTLIVE_S", 0.2)
+    monkeypatch.setattr("agi.core.dht.uploads.upload.OUTLIVE_S", 0.2)
     async with Cluster(3) as cluster:
         client = await cluster.client()
         await put_chunked(client, "k", some(5000), ttl_seconds=0.6)
@@ -184,7 +184,7 @@ async def test_the_chunks_of_a_killed_caller_are_orphans_once_its_lease_ends(
             await asyncio.sleep(3600)
 
         with monkeypatch.context() as patched:
-            patched.setattr(ChunkStore, "replace" if broken == "first put" else "_remove", killed)
+            patched.setattr(ChunkStore, "replace" if broken == "first put" else "delete", killed)
             work = delete_chunked(client, "k") if broken == "deletion" else put_chunked(client, "k", some(4000, 2))
             call = asyncio.create_task(work)
             await asyncio.wait_for(reached.wait(), WAIT_S)
@@ -258,17 +258,17 @@ async def test_a_put_whose_chunks_were_collected_during_a_stall_keeps_the_old_va
     async with Cluster(1) as cluster:
         client = await cluster.client()
         await put_chunked(client, "k", b"old")
-        store = ChunkStore._store
+        store = ChunkStore.put
 
         async def stalling(self, items, *rest):
             stored = await store(self, items, *rest)
             if len(items) > 1:  # What another client's cleanup does meanwhile.
                 await client.delete_many([key async for key in client.iterate_keys("large:")])
-                monkeypatch.setattr(large_values, "ABANDONED_MS", -1)
+                monkeypatch.setattr("agi.core.dht.uploads.upload.ABANDONED_MS", -1)
             return stored
 
         monkeypatch.setattr(large_values, "CHUNK_BYTES", 100)
-        monkeypatch.setattr(ChunkStore, "_store", stalling)
+        monkeypatch.setattr(ChunkStore, "put", stalling)
         with pytest.raises(Unavailable, match="garbage-collected"):
             await put_chunked(client, "k", bytes(300))
         assert await client.get("k", consistency="linearizable") == b"old"
@@ -287,16 +287,16 @@ async def test_paused_writers_commit_a_whole_value_or_fail(cleaner: str, monkeyp
         for writer in writers:
             await writer.write(some(5000))
         await client.put_many({f"{WORK_PREFIX}!": b"\xff", f"{WORK_PREFIX}!!": b"", f"{WORK_PREFIX}!!!": b"foreign"})
-        cluster.clocks[0].ahead_ms += 2 * large_values.ABANDONED_MS
+        cluster.clocks[0].ahead_ms += 2 * chunk_store.ABANDONED_MS
         await learn_the_time(cluster, client, other)
         if cleaner == "during the commit":
-            commit = writers[0]._store.commit
+            commit = writers[0]._upload.commit
 
             async def late(*given: Any) -> int:
                 await ChunkStore(other).delete_orphans("k")
                 return await commit(*given)
 
-            monkeypatch.setattr(writers[0]._store, "commit", late)
+            monkeypatch.setattr(writers[0]._upload, "commit", late)
             await writers.pop(0).commit()
         else:
             await delete_chunked(other, "k")
@@ -346,7 +346,7 @@ async def test_a_pause_does_not_let_a_manifest_outlive_its_chunks(monkeypatch: p
         await put_chunked(client, "k", some(5000), ttl_seconds=3600)
         manifest, *chunks = [entry.expires_ms or 0 async for entry in client.iterate_entries()]
         assert len(chunks) == 5
-        assert 0 < min(chunks) - manifest < 2000 * chunk_store.OUTLIVE_S
+        assert 0 < min(chunks) - manifest < 2000 * OUTLIVE_S
 
 
 def test_a_late_retry_is_refused_for_every_coordinator() -> None:
@@ -364,7 +364,7 @@ def test_a_late_retry_is_refused_for_every_coordinator() -> None:
 @pytest.mark.parametrize("fails", [False, True])
 async def test_concurrent_uploads_share_a_window(fails: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(transfer_window, "WINDOW_BYTES", 8000)
-    store = ChunkStore._store
+    store = ChunkStore.put
     sending = list[int]()
     most = list[int]()
 
@@ -382,7 +382,7 @@ async def test_concurrent_uploads_share_a_window(fails: bool, monkeypatch: pytes
         finally:
             sending.pop()
 
-    monkeypatch.setattr(ChunkStore, "_store", counting)
+    monkeypatch.setattr(ChunkStore, "put", counting)
     async with Cluster(1, factor=1) as cluster:
         client = await cluster.client()
         puts = (put_chunked(client, f"k{n}", some(8000), timeout=0.25 if fails else None) for n in range(6))

@@ -185,16 +185,16 @@ async def test_a_reader_never_mixes_versions() -> None:
 
 
 async def test_an_idle_writer_renews_its_work_record_until_it_is_dropped(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(large_values, "ABANDONED_MS", 40)
+    monkeypatch.setattr("agi.core.dht.uploads.upload.ABANDONED_MS", 40)
     async with Cluster(1) as cluster:
         client = await cluster.client()
         writer = client.open_writer("k")
         renewals = []
         await writer.write(some(1000))
-        write = writer._store.write_work_record
-        writer._store.write_work_record = lambda *given: renewals.append(1) or write(*given)  # type: ignore[method-assign]
+        write = writer._store.put_if_version
+        writer._store.put_if_version = lambda *given: renewals.append(1) or write(*given)  # type: ignore[method-assign]
         await until(lambda: len(renewals) >= 2)
-        await until(lambda: writer._renewal.done())  # type: ignore[union-attr]  # noqa: F821
+        await until(lambda: writer._upload._renewal.done())  # type: ignore[union-attr]  # noqa: F821
         count = len(renewals)
         del writer
         gc.collect()

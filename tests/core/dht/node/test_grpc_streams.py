@@ -16,7 +16,7 @@ from waiting import result_of
 from wine import large_grpc_messages
 
 from agi.core.dht.client import DHTClient
-from agi.core.dht.client.api import chunk_store, large_values
+from agi.core.dht.client.api import large_values
 from agi.core.dht.coordinator.coordinator import read_records
 from agi.core.dht.errors import FenceRejected, StorageCorrupt
 from agi.core.dht.node.grpc import streams
@@ -24,6 +24,7 @@ from agi.core.dht.node.grpc.receipts import Claim
 from agi.core.dht.node.queue_store import NodeQueueStore
 from agi.core.dht.parts import large
 from agi.core.dht.proto import dht_pb2 as pb
+from agi.core.dht.uploads.upload import ChunkUpload
 from lab.chunked import put_chunked
 
 pytestmark = pytest.mark.real_time
@@ -178,8 +179,8 @@ async def test_a_long_key_gets_an_owner_record() -> None:
 
 
 async def test_a_manifest_is_not_written_after_the_lease_on_its_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
-    assert (streams.UPLOAD_LEASE_MS, streams.OUTLIVE_S) == (chunk_store.UPLOAD_LEASE_MS, chunk_store.OUTLIVE_S)
-    monkeypatch.setattr(streams, "UPLOAD_LEASE_MS", -60_000)
+    assert (large.UPLOAD_LEASE_MS, large.OUTLIVE_S) == (2_700_000, 60.0)
+    monkeypatch.setattr("agi.core.dht.uploads.upload.UPLOAD_LEASE_MS", -60_000)
     async with Cluster(1) as cluster, serving(cluster.node(0)) as served:
         assert (await failure(upload(served, VALUE)))[0] == UNAVAILABLE
         assert not (await served.get("k")).found
@@ -257,7 +258,7 @@ async def test_a_read_never_mixes_versions() -> None:
 
 @pytest.mark.parametrize("collected", [False, True])
 async def test_a_slow_upload_keeps_its_work_record(collected: bool, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(streams, "WORK_RENEWAL_S", 0.0)
+    monkeypatch.setattr("agi.core.dht.uploads.upload.ABANDONED_MS", 400)
     async with Cluster(1) as cluster, serving(cluster.node(0)) as served:
         client = await cluster.client()
         (*start, size) = parts(VALUE)
@@ -265,6 +266,8 @@ async def test_a_slow_upload_keeps_its_work_record(collected: bool, monkeypatch:
         for message in start:
             await call.write(message)
         await left(client, 8 + 1)
+        (first,) = await client.scan(large.WORK_PREFIX)
+        await result_of(lambda: client.get_entry(first.key), lambda entry: entry.version > first.version)
         (work,) = [entry async for entry in client.iterate_entries(large.WORK_PREFIX)]
         assert work.version > min([entry.version async for entry in client.iterate_entries(large.CHUNK_PREFIX)])
         if collected:
@@ -284,3 +287,22 @@ async def test_an_upload_deletes_a_bounded_number_of_chunks(monkeypatch: pytest.
         await left(client, 11)
         await upload(served, b"small")
         await left(client, 3)
+
+
+@pytest.mark.parametrize("fields", [{}, {"idempotency_key": "once"}, {"client_id": "c", "sequence": 1}])
+async def test_a_manifest_that_misses_its_deadline_is_written_under_a_new_lease(fields: dict[str, Any]) -> None:
+    finish = ChunkUpload.finish
+
+    async def pausing(self: ChunkUpload) -> bytes:
+        manifest = await finish(self)
+        cluster.clocks[0].ahead_ms += large.UPLOAD_LEASE_MS + 1000
+        return manifest
+
+    async with Cluster(1) as cluster, serving(cluster.node(0)) as served:
+        with mock.patch.object(ChunkUpload, "finish", pausing):
+            version = await upload(served, VALUE, if_absent=True, **fields)
+        first, data = await download(served)
+        assert (first.record.version, data) == (version, VALUE)
+        if fields:
+            assert await upload(served, VALUE, if_absent=True, **fields) == version
+        await left(await cluster.client(), 11)

@@ -22,7 +22,18 @@ from lab.swarm.model import World
 from lab.swarm.run import Calm, run_swarm
 
 PACKAGE = Path(agi.core.dht.__file__).parent
-SIMULATED = ("client", "coordinator", "membership", "protocol", "queues", "repair", "replica", "search", "watch")
+SIMULATED = (
+    "client",
+    "coordinator",
+    "membership",
+    "protocol",
+    "queues",
+    "repair",
+    "replica",
+    "search",
+    "uploads",
+    "watch",
+)
 SIZE = re.compile(r"[A-Z_]*(MAX|BYTES|KEYS|JOBS)")
 TIME = re.compile(r"(^|_)M?S(_|$)")
 

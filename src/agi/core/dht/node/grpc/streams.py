@@ -1,8 +1,7 @@
 """Streams values of any size over gRPC, in the layout of parts/large.py and with a few chunks in memory at a time.
 
-Like a Python client's `ValueWriter`, an upload writes a work record that marks it as in progress, then the chunks, and
-finally the manifest. Every attempt has its own chunks, so a retry cannot damage the value of an earlier attempt. Only
-the chunks that the manifest references are kept.
+An upload takes the same steps as a Python client's (uploads/upload.py). Every attempt has its own chunks, so a retry
+cannot damage the value of an earlier attempt. Only the chunks that the manifest references are kept.
 """
 
 from __future__ import annotations
@@ -10,7 +9,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import secrets
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
+from contextlib import AbstractAsyncContextManager
 from functools import partial
 from itertools import islice
 from typing import Any, cast
@@ -22,7 +22,7 @@ from grpc import aio
 
 from agi.core.dht.coordinator.consensus import decided
 from agi.core.dht.coordinator.coordinator import replied
-from agi.core.dht.errors import DHTError, InvalidRequest, InvalidTTL, OutcomeUnknown, Unavailable, VersionConflict
+from agi.core.dht.errors import InvalidRequest, InvalidTTL, OutcomeUnknown, Unavailable, VersionConflict
 from agi.core.dht.node.grpc.gateway import Gateway
 from agi.core.dht.node.grpc.messages import Context, ServiceCall, Stage, record_of
 from agi.core.dht.node.grpc.parts import parts_reader
@@ -30,14 +30,13 @@ from agi.core.dht.node.node import ClusterNode
 from agi.core.dht.node.queue_store import NodeQueueStore
 from agi.core.dht.parts import large
 from agi.core.dht.parts.large import LargeHead
-from agi.core.dht.parts.reassembly import MANIFESTS, UNCHUNKED_BYTES_MAX, reassemble_record
+from agi.core.dht.parts.reassembly import UNCHUNKED_BYTES_MAX, reassemble_record
 from agi.core.dht.proto import dht_pb2 as pb
-from agi.core.dht.protocol.formats import vectors
 from agi.core.dht.protocol.formats.record import HEADER, hlc_of
-from agi.core.dht.protocol.hlc import physical_ms
 from agi.core.dht.protocol.registers.consensus import EDIT, IF_VERSION, NAME_BYTES, PUT
 from agi.core.dht.protocol.wire.messages import Get, GetReply, Op, Update
-from agi.core.dht.types import TTL_MS_MAX, Consistency
+from agi.core.dht.types import Consistency
+from agi.core.dht.uploads.upload import ChunkUpload, remove_chunks, unchunked
 
 STREAMS_MAX = 64
 """How many values a node streams at a time. Further calls fail with Overloaded."""
@@ -46,12 +45,6 @@ GROUP = 4
 """The number of chunks that a stream reads or stores at a time."""
 IDLE_S = 60.0
 """How long a caller may take to send or accept a message."""
-WORK_RENEWAL_S = 900.0
-"""How often an upload renews its work record. Python clients consider the record abandoned after an hour."""
-UPLOAD_LEASE_MS = 2_700_000
-"""How long after its work record was last written an upload may still write its manifest, even if this node stalls."""
-OUTLIVE_S = 60.0
-"""Chunks expire this much later than their manifest, which a reader may have read just before it expired."""
 DRAIN_S = 1.0
 """How long the node discards a failed upload's remaining messages before it sends the error."""
 CHUNKS_PER_DELETE = 1000
@@ -72,7 +65,8 @@ async def put_stream(gateway: Gateway, message: Update, call: ServiceCall) -> pb
 
     async def commit(content: bytes) -> int:
         now = gateway.new_call(call.request, call.context)  # Recompute the timeouts after the upload.
-        call.stage = Stage.WRITING
+        call.stage = max(call.stage, Stage.WRITING)
+        message.id = now.number  # The coordinator would answer a second commit with the reply to the first.
         message.timeout_ms = call.timeout_ms = now.timeout_ms
         call.budget_s = now.budget_s
         if not call.request.idempotency_key:
@@ -179,6 +173,46 @@ class UploadContext:
         await self._context.abort(*status)
 
 
+class NodeUploadStore:
+    """The store of one call's upload, through this node's own coordinator."""
+
+    def __init__(self, node: ClusterNode, call: ServiceCall) -> None:
+        self._node = node
+        self._call = call
+        self._step_s = call.timeout_ms / 1000
+        self._keys = NodeQueueStore(node, self._step_s)
+
+    @property
+    def is_open(self) -> bool:
+        return not self._node.stopping
+
+    def version_ms(self) -> int:
+        return self._node.clock.wall_ms()
+
+    def transfer(self, size: int) -> AbstractAsyncContextManager[None]:
+        return self._call.uploads.reserve_bytes(size, self._step_s)
+
+    async def put(self, items: dict[str, bytes], ttl_s: float | None, level: Consistency) -> Mapping[str, int]:
+        return await self._keys.put(items, ttl_s, level)
+
+    async def put_if_version(self, key: str, value: bytes, version: int) -> int:
+        op = Op(secrets.token_bytes(NAME_BYTES), key.encode(), PUT, IF_VERSION, value, version)
+        return decided(await self._node.ready_coordinator().proposer.operate(op, self._step_s)).version
+
+    async def version_of(self, key: str) -> int:
+        record = await _record(self._node, self._call, key)
+        return 0 if record is None else hlc_of(record)
+
+    async def delete(self, keys: Iterable[str]) -> None:
+        left = islice(keys, DELETE_CHUNKS_MAX)
+        while batch := list(islice(left, CHUNKS_PER_DELETE)):
+            await self._keys.delete(batch)
+
+    def later(self, steps: Coroutine[Any, Any, object]) -> None:
+        """Runs a cleanup in the background. If it fails, garbage collection completes it."""
+        self._keys.later(steps)
+
+
 class Upload:
     """Stores the value of one PutStream call.
 
@@ -191,14 +225,10 @@ class Upload:
         self._call = call
         self._op = op
         self._key: str = call.request.key
-        self._step_s = call.timeout_ms / 1000
-        self._store = NodeQueueStore(node, self._step_s)
-        self._expires = node.clock.monotonic() + op.ttl_ms / 1000 if op.ttl_ms else None
-        self._head = LargeHead(0, CHUNK_BYTES)
-        """The manifest of the chunks that may have been stored so far. Its id is empty until the first chunk."""
-        self._start = bytearray()
-        """The start of the value if it is a collection's item, whose manifest repeats the metadata and vectors."""
-        self._renew_at = 0.0
+        self._store = NodeUploadStore(node, call)
+        self._until = node.clock.monotonic() + op.ttl_ms / 1000 if op.ttl_ms else None
+        left_s = partial(_left_s, node, self._until, call.request.ttl_ms)
+        self._chunks = ChunkUpload(self._store, self._key, CHUNK_BYTES, left_s, needs_all=op.needs_all)
 
     async def run(self, commit: Callable[[bytes], Awaitable[int]]) -> int:
         """Receives the value, and returns its version.
@@ -206,33 +236,39 @@ class Upload:
         Args:
             commit: executes `op`, given a digest of the request that is the same for all attempts.
         """
+
+        async def write(deadline_ms: int = 0, _expires_ms: int = 0) -> int:
+            self._op.deadline_ms = deadline_ms
+            return await commit(digest)
+
+        try:
+            digest, before = await self._prepare()
+            version = await (self._chunks.commit(write) if self._chunks.has_lease else write())
+        except (Exception, asyncio.CancelledError):
+            self._store.later(self._chunks.discard())
+            raise
+        self._store.later(self._delete_unused_chunks(_head_in(before)))
+        return version
+
+    async def _prepare(self) -> tuple[bytes, bytes | None]:
+        """Stores the chunks, and puts the manifest or a small value into `op`. Returns the request's digest, and the
+        record that the value replaces."""
+        op = self._op
+        clock = self._node.clock
         try:
             digest = await self._receive()
             before = await _record(self._node, self._call, self._key)
-            if self._head.id:
-                self._op.deadline_ms = physical_ms(await self._renew_work_record()) + UPLOAD_LEASE_MS
-            if self._expires is not None:
-                # An absolute time, so that a delayed manifest cannot outlive its chunks.
-                self._op.expires_ms = self._node.clock.wall_ms() + max(1, int(self._left_s() * 1000))
-        except BaseException as error:
-            self._store.later(self._remove([self._head]))
-            if isinstance(error, OutcomeUnknown):
-                raise Unavailable(f"a chunk could not be stored, so the key is unchanged: {error.message}") from None
-            raise
-
-        try:
-            version = await commit(digest)
-        except OutcomeUnknown:
-            raise  # The manifest may still be written, so leave the chunks to garbage collection.
-        except DHTError:
-            self._store.later(self._remove([self._head]))
-            raise
-
-        self._store.later(self._delete_unused_chunks(None if before is None else large.head_of(before[HEADER:])))
-        return version
+            if self._chunks.has_lease:
+                op.value = await self._chunks.finish()
+        except OutcomeUnknown as error:
+            raise Unavailable(f"a chunk could not be stored, so the key is unchanged: {error.message}") from None
+        if self._until is not None:
+            # An absolute time, so that a delayed manifest cannot outlive its chunks.
+            op.expires_ms = clock.wall_ms() + max(1, int((self._until - clock.monotonic()) * 1000))
+        return digest, before
 
     async def _receive(self) -> bytes:
-        """Stores the chunks, and puts the manifest or a small value into `op`. Returns the request's digest."""
+        """Stores the chunks, or puts a small value into `op`. Returns the request's digest."""
         op = self._op
         group = GROUP * CHUNK_BYTES
         rest = bytearray(op.value)
@@ -244,87 +280,51 @@ class Upload:
             message = await receive(self._call.context, "data", "size")
             if not message.HasField("data"):
                 break
-            if self._head.id and self._node.clock.boottime() >= self._renew_at:
-                await self._renew_work_record()
-
             data = message.data
             content.update(data)
             rest += data
             while len(rest) > group:
-                await self._store_chunks(rest[:group])
+                await self._store_chunks(rest, 0)
                 del rest[:group]
 
-        if (size := self._head.size + len(rest)) != message.size:
+        if (size := self._chunks.head.size + len(rest)) != message.size:
             raise InvalidRequest(f"size must be the {size} bytes that were sent; got {message.size}")
         if size > CHUNK_BYTES:
             for at in range(0, len(rest), group):
-                await self._store_chunks(rest[at : at + group])
-            op.value = large.packed(LargeHead(size, CHUNK_BYTES, self._head.id, large.indexed_part(bytes(self._start))))
-        elif rest.startswith(MANIFESTS):  # It would be mistaken for a manifest.
-            op.value = large.packed(LargeHead(size, CHUNK_BYTES, small=bytes(rest)))
+                await self._store_chunks(rest, at)
         else:
-            op.value = bytes(rest)
+            op.value = unchunked(bytes(rest), CHUNK_BYTES)
 
         return xxhash.xxh3_128_digest(terms + content.digest())
 
-    async def _store_chunks(self, data: bytearray) -> None:
-        head = self._head
-        if self._start or (not head.size and data.startswith(vectors.MARK)):
-            self._start += data[: vectors.INDEXED_BYTES_MAX - len(self._start)]
-        if not head.id:
-            if self._op.kind == EDIT and not large.is_collectable(self._key):
-                raise InvalidRequest("this key is too long for keep_ttl with a value over 1 MiB: set ttl_ms instead")
-            head = self._head = LargeHead(0, CHUNK_BYTES, large.new_id(self._key, secrets.token_hex(8)))
-            self._renew_at = self._node.clock.boottime() + WORK_RENEWAL_S
-            await self._store.put({self._work: self._key.encode()})
-        self._head = LargeHead(head.size + len(data), CHUNK_BYTES, head.id)
-        chunks = (bytes(data[at : at + CHUNK_BYTES]) for at in range(0, len(data), CHUNK_BYTES))
-        async with self._call.uploads.reserve_bytes(len(data), self._step_s):
-            ttl_s = None if self._expires is None else min(TTL_MS_MAX / 1000, self._left_s() + OUTLIVE_S)
-            named = dict(zip(self._head.chunk_names(self._key, head.size), chunks, strict=True))
-            level = Consistency.ALL if self._op.needs_all else Consistency.QUORUM
-            await self._store.put(named if head.size else named | large.owner_records(self._key, head.id), ttl_s, level)
-
-    @property
-    def _work(self) -> str:
-        return large.work_under(self._key) + self._head.id
-
-    def _left_s(self) -> float:
-        assert self._expires is not None
-        left_s = self._expires - self._node.clock.monotonic()
-        if left_s <= 0 and self._head.id:
-            raise InvalidTTL(f"ttl_ms must be longer than the upload; got {self._call.request.ttl_ms}")
-        return left_s
-
-    async def _renew_work_record(self) -> int:
-        """Renews, if due, the work record that protects the upload's chunks from garbage collection. Returns the
-        record's version. Raises Unavailable if the record is gone."""
-        record = await _record(self._node, self._call, self._work)
-        now = self._node.clock.boottime()
-        if record is not None and now < self._renew_at:
-            return hlc_of(record)
-        if record is not None:
-            op = Op(secrets.token_bytes(NAME_BYTES), self._work.encode(), PUT, IF_VERSION, record[HEADER:])
-            op.version = hlc_of(record)
-            self._renew_at = now + WORK_RENEWAL_S
-            with contextlib.suppress(VersionConflict):
-                return decided(await self._node.ready_coordinator().proposer.operate(op, self._step_s)).version
-        raise Unavailable("the upload took so long that its chunks were garbage-collected: retry it")
+    async def _store_chunks(self, data: bytearray, start: int) -> None:
+        """Stores the group of chunks that begins at offset `start` of `data`."""
+        if self._op.kind == EDIT and not large.is_collectable(self._key):
+            raise InvalidRequest("this key is too long for keep_ttl with a value over 1 MiB: set ttl_ms instead")
+        offsets = range(start, len(data), CHUNK_BYTES)[:GROUP]
+        await self._chunks.add([bytes(data[at : at + CHUNK_BYTES]) for at in offsets])
 
     async def _delete_unused_chunks(self, old: LargeHead | None) -> None:
-        """Deletes the chunks of the previous value (`old`) and of this upload, except those that the key refers to now.
-        This upload's are unused if an earlier attempt or a later write has set the key."""
-        heads = [head for head in (old, self._head) if head is not None and head.id]
+        """Deletes the chunks of the previous value (`old`) and of this upload, except those that the key refers to now,
+        and then the work record. This upload's are unused if an earlier attempt or a later write has set the key."""
+        heads = [head for head in (old, self._chunks.head) if head is not None and head.id]
         if heads:
-            record = await _record(self._node, self._call, self._key)
-            current = None if record is None else large.head_of(record[HEADER:])
-            await self._remove(head for head in heads if current is None or head.id != current.id)
+            current = _head_in(await _record(self._node, self._call, self._key))
+            for head in heads:
+                if current is None or head.id != current.id:
+                    await self._store.delete(large.ChunkNames(self._key, head))
+            await remove_chunks(self._store, [], self._chunks.work)
 
-    async def _remove(self, heads: Iterable[LargeHead]) -> None:
-        """Deletes the chunks of these values, and then the work record."""
-        for head in heads:
-            chunks = islice(large.ChunkNames(self._key, head), DELETE_CHUNKS_MAX)
-            while batch := list(islice(chunks, CHUNKS_PER_DELETE)):
-                await self._store.delete(batch)
-        if self._head.id:
-            await self._store.delete([self._work])
+
+def _left_s(node: ClusterNode, until: float | None, ttl_ms: int) -> float | None:
+    """Returns the seconds left of a TTL that ends at `until`, or None without one. Raises InvalidTTL if none are."""
+    if until is None:
+        return None
+    left_s = until - node.clock.monotonic()
+    if left_s <= 0:
+        raise InvalidTTL(f"ttl_ms must be longer than the upload; got {ttl_ms}")
+    return left_s
+
+
+def _head_in(record: bytes | None) -> LargeHead | None:
+    return None if record is None else large.head_of(record[HEADER:])

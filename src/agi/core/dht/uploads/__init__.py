@@ -1,0 +1,1 @@
+"""Uploads of large values: the steps that clients and nodes share."""
