@@ -8,7 +8,7 @@
 
 Each seed runs these clusters: the main workload (lab/seed.py), the swarm (lab/swarm/), and from lab/workloads/ a
 bootstrap, transactions, one-round commits, a job queue, submitted jobs, graphs of jobs, maps, a queue program,
-searches and snapshots.
+searches, snapshots and uploads.
 The exit code is 1 if a seed failed, or if a fault that the run must cover never occurred.
 """
 
@@ -39,6 +39,7 @@ from lab.workloads.search import run_searches
 from lab.workloads.snapshots import run_snapshots
 from lab.workloads.submitted_jobs import run_submitted
 from lab.workloads.transactions import run_transactions
+from lab.workloads.uploads import run_uploads
 
 COMMAND = "python -m lab sim"
 WORKER_SEEDS = 100
@@ -55,10 +56,11 @@ WORKLOADS: dict[str, tuple[Callable[..., Report], str]] = {
     "programs": (run_program, "queue programs beside their specification"),
     "searches": (run_searches, "vector search"),
     "snapshots": (run_snapshots, "snapshots"),
+    "uploads": (run_uploads, "uploads of large values"),
     "swarm": (run_swarm, "the swarm"),
 }
 """The workloads besides the main one, by the name of their option."""
-WITHOUT_PROFILES = "formation", "programs"
+WITHOUT_PROFILES = "formation", "programs", "uploads"
 
 
 def run_one(
