@@ -14,12 +14,19 @@ from agi.core.dht.redis import connection
 from agi.core.dht.redis.commands.dispatch import run
 from agi.core.dht.redis.commands.transactions import enqueue, run_alone
 from agi.core.dht.redis.engine.endpoints import PortAddress, PortDirectory
-from agi.core.dht.redis.engine.executor import Executor
+from agi.core.dht.redis.engine.executor import CLIENT_OPTIONS, Executor
 from agi.core.dht.redis.engine.session import Port, Session
 from agi.core.dht.redis.model.chunked_list import CHUNK_CACHE
 from agi.core.dht.redis.pipelines import run_pipelined
 
 assert connection.HANDLERS
+
+
+def as_port_client(client: DHTClient) -> DHTClient:
+    """Gives a client that a test has connected the options with which the port creates its own."""
+    client._core.adapter_options = CLIENT_OPTIONS
+    client._steps.groups.locks_at_once = CLIENT_OPTIONS.groups_lock_at_once
+    return client
 
 
 class AllUsers:
@@ -30,7 +37,7 @@ class AllUsers:
         return None
 
     async def enter(self, who: Principal | None) -> Executor:
-        return Executor(self.client, self.own)
+        return Executor(as_port_client(self.client), self.own)
 
     def leave(self, who: Principal | None) -> None: ...
 

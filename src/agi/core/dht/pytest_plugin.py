@@ -81,7 +81,7 @@ class _SharedCluster:
 
     async def _inspect(self, delete: bool) -> tuple[object, list[str]]:
         from agi.core.dht.client import DHTClient
-        from agi.core.dht.client.api.base import core_of
+        from agi.core.dht.client.extension import core_of
         from agi.core.dht.errors import DHTError
 
         timeout_s = RESET_TIMEOUT_S if delete else TIMEOUT_S

@@ -25,6 +25,7 @@ import redis
 from redis_callers import Caller, empty_cache
 
 from agi.core.dht import DHTClient, SyncDHTClient
+from agi.core.dht.client.core.adapter_options import AdapterOptions
 from agi.core.dht.local import ClusterOfThreads, LocalCluster
 from agi.core.dht.parts.redis_lists import MARK
 from agi.core.dht.parts.redis_trees import HEADS
@@ -443,7 +444,7 @@ def test_collections_that_grow_and_shrink_get_the_same_replies(cluster: ClusterO
     forms = [form.split() for line in LARGE.splitlines() for form in line.split("|") if form.strip()]
     native = cluster.client()
     stored = cluster.client()
-    stored._core.wants_manifests = True
+    stored._core.adapter_options = AdapterOptions(wants_manifests=True)
     for seed in seeds_for(2)[:1]:
         rng = random.Random(seed)
         seen = set()

@@ -9,10 +9,11 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 from cluster import Cluster
-from redis_callers import Caller
+from redis_callers import Caller, as_port_client
 from structlog.testing import capture_logs
 from waiting import HANG_S, until
 
+from agi.core.dht.client.extension import core_of
 from agi.core.dht.errors import BatchError, DHTError, StorageFull, TimedOut
 from agi.core.dht.parts.redis_lists import CHUNK_PREFIX
 from agi.core.dht.protocol.access import USER, Principal
@@ -21,6 +22,7 @@ from agi.core.dht.redis.auth import Users
 from agi.core.dht.redis.commands import transactions
 from agi.core.dht.redis.connection import Connection
 from agi.core.dht.redis.engine import endpoints
+from agi.core.dht.redis.engine.executor import CLIENT_OPTIONS
 from agi.core.dht.redis.engine.session import Session
 from agi.core.dht.redis.model.item import ONE_KEY
 from agi.core.dht.redis.resp.replies import NO_LIST, RedisError
@@ -168,7 +170,7 @@ async def test_a_users_client_outlives_its_connections_until_its_lists_are_chunk
 ) -> None:
     async with Cluster(1, factor=1) as cluster:
         ask = Caller(await cluster.client())
-        client = await cluster.client()
+        client = as_port_client(await cluster.client())
         monkeypatch.setattr(client, "connect", lambda *_, **__: asyncio.sleep(0))
         monkeypatch.setattr(Users, "_new", lambda *_: client)
         monkeypatch.setattr(Users, "own", lambda _: asyncio.sleep(0, ask.client))
@@ -179,6 +181,14 @@ async def test_a_users_client_outlives_its_connections_until_its_lists_are_chunk
             users.leave(ann)
         await until(lambda: not users._entered and not users._closing)
         assert [name async for name in ask.client.iterate_keys(CHUNK_PREFIX)]
+
+
+@pytest.mark.parametrize("is_secured", [False, True])
+def test_the_port_creates_its_clients_with_its_options(is_secured: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("agi.core.dht.redis.auth._LocalNodeTransport", Mock())
+    client = Users("", "", Mock() if is_secured else None)._new(None)
+    assert core_of(client).adapter_options == CLIENT_OPTIONS
+    assert client._steps.groups.locks_at_once
 
 
 @pytest.mark.parametrize("certified", [None, Principal("dht", USER, "bob")])

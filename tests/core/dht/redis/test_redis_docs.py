@@ -13,7 +13,7 @@ from types import SimpleNamespace
 import pytest
 from certificates import Certificates
 from cluster import LOST, Cluster
-from redis_callers import Caller, pairs, quiet
+from redis_callers import Caller, as_port_client, pairs, quiet
 from waiting import until
 
 from agi.core.dht.client.api.base import core_of
@@ -229,7 +229,7 @@ async def test_roles_need_the_documented_prefixes(tmp_path: Path) -> None:
         role = Role(("resp:db1:", "resp:channel:in", "resp:shard:in"), ("resp:db1:own", "resp:channel:out"))
         await core_of(admin).live().query("n0", "access", pack(RoleCommand("set", "own", role)))
         ann = Caller(admin)
-        ann.session.keys = Executor(client, ann.session.port.logins.own)
+        ann.session.keys = Executor(as_port_client(client), ann.session.port.logins.own)
         ann.session.who = Principal("dht", USER, "ann")
         await ann("SELECT 1")
         for allowed, denied in (

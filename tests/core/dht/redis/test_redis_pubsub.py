@@ -8,7 +8,7 @@ from unittest import mock
 
 import pytest
 from cluster import Cluster
-from redis_callers import Caller
+from redis_callers import Caller, as_port_client
 from waiting import until
 
 from agi.core.dht.errors import AccessDenied
@@ -267,7 +267,7 @@ async def test_users_are_notified_only_of_keys_that_they_may_read(monkeypatch: p
         bob.client = await cluster.client()
         for caller, name in ((ann, "ann"), (bob, "bob")):
             caller.session.who = Principal("dht", USER, name)
-            caller.session.keys = Executor(caller.client, ann.session.port.logins.own)
+            caller.session.keys = Executor(as_port_client(caller.client), ann.session.port.logins.own)
             await caller("PSUBSCRIBE __keyevent@0__:*")
 
         async def refuse(name: str) -> None:

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from certificates import Certificates
 from cluster import Cluster
-from redis_callers import Caller, empty_cache, node_keys, pairs, quiet, referenced
+from redis_callers import Caller, as_port_client, empty_cache, node_keys, pairs, quiet, referenced
 
 from agi.core.dht import AccessDenied, DHTClient
 from agi.core.dht.cli.transfer.rows import Columns
@@ -218,7 +218,7 @@ async def test_a_role_uses_a_renamed_tree_by_its_current_key_only(tmp_path: Path
                 await call
         as_bob = Caller(admin)
         before = await node_keys(admin)
-        as_bob.session.keys = Executor(bob, ask.session.port.logins.own)
+        as_bob.session.keys = Executor(as_port_client(bob), ask.session.port.logins.own)
         reader = Role(("{user}:", "ann:"), ("{user}:",))
         await admin._core.live().query("n0", "access", pack(RoleCommand("set", "own", reader)))
         for command in ("COPY bob:s ann:s", "RENAME bob:s ann:s", f"HSET ann:h {pairs(range(100))}"):

@@ -5,8 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
-from agi.core.dht.client import DHTClient
-from agi.core.dht.client.api.transactions import Transaction
+from agi.core.dht.client import DHTClient, Transaction
 from agi.core.dht.runtime.retry import retry_until_known
 
 T = TypeVar("T")

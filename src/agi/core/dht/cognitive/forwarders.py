@@ -6,8 +6,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from datetime import timedelta
 from typing import Any
 
-from agi.core.dht.client.arguments import keys_of
-from agi.core.dht.client.sync.bridge import SyncWrapper
+from agi.core.dht.client.extension import SyncWrapper, keys_of
 from agi.core.dht.cognitive.agents import AgentStates, StoredState
 from agi.core.dht.cognitive.memories import MemoryIndex
 from agi.core.dht.cognitive.plans import PlanCache, Request, V

@@ -12,10 +12,16 @@ from contextlib import suppress
 from datetime import timedelta
 from typing import Any
 
-from agi.core.dht.client import Collection, DHTClient
-from agi.core.dht.client.api.collection_definitions import check_no_overlap, definition_key
-from agi.core.dht.client.api.search import check_dims, checked_k, lease_of, open_collection, open_without_definition
-from agi.core.dht.client.api.transactions import Transaction
+from agi.core.dht.client import Collection, DHTClient, Transaction
+from agi.core.dht.client.extension import (
+    check_dims,
+    check_no_overlap,
+    checked_k,
+    definition_key,
+    lease_of,
+    open_collection,
+    open_without_definition,
+)
 from agi.core.dht.cognitive.atomic import transact_with_retries
 from agi.core.dht.cognitive.codec import Proto
 from agi.core.dht.cognitive.common import checked_client, checked_id, now_ms, read_all

@@ -21,8 +21,7 @@ from typing import Any
 
 from google.protobuf.struct_pb2 import Struct
 
-from agi.core.dht.client import DHTClient
-from agi.core.dht.client.api.transactions import Transaction
+from agi.core.dht.client import DHTClient, Transaction
 from agi.core.dht.cognitive.atomic import transact_with_retries
 from agi.core.dht.cognitive.codec import Proto, check_changed_data, serialized
 from agi.core.dht.cognitive.common import (

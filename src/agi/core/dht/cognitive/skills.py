@@ -16,8 +16,7 @@ from typing import Any
 
 from google.protobuf.json_format import MessageToDict
 
-from agi.core.dht.client import DHTClient, LiveCopy
-from agi.core.dht.client.api.transactions import Transaction
+from agi.core.dht.client import DHTClient, LiveCopy, Transaction
 from agi.core.dht.cognitive.atomic import transact_with_retries
 from agi.core.dht.cognitive.codec import Proto
 from agi.core.dht.cognitive.common import checked_client, checked_id, now_ms, read_all

@@ -8,7 +8,7 @@ from datetime import timedelta
 from typing import Any, TypeVar, overload
 
 from agi.core.dht.client import Codec, DHTClient, LiveCopy, SyncDHTClient, SyncLiveCopy
-from agi.core.dht.client.sync.bridge import ReopenedAfterFork, iterate_blocking, runner_of, unwrap
+from agi.core.dht.client.extension import ReopenedAfterFork, iterate_blocking, runner_of, unwrap
 from agi.core.dht.cognitive.agents import AgentStates
 from agi.core.dht.cognitive.forwarders import (
     AgentStatesForwarders,

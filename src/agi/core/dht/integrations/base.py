@@ -32,12 +32,18 @@ from weakref import WeakValueDictionary
 
 from agi.core.dht import system
 from agi.core.dht.client import DHTClient, SyncDHTClient
-from agi.core.dht.client.api.base import core_of
-from agi.core.dht.client.arguments import addresses_of, connect_timeout_s
-from agi.core.dht.client.cluster.local_mode import store_identity
-from agi.core.dht.client.sync import greenlets
-from agi.core.dht.client.sync.bridge import CHUNK, next_of, runner_of, unwrap
-from agi.core.dht.client.sync.client import run_in_client_thread
+from agi.core.dht.client.extension import (
+    CHUNK,
+    addresses_of,
+    connect_timeout_s,
+    core_of,
+    next_of,
+    once_free,
+    run_in_client_thread,
+    runner_of,
+    store_identity,
+    unwrap,
+)
 from agi.core.dht.errors import ClientClosed, DHTError, FolderUnusable, InvalidRequest
 from agi.core.dht.integrations.journal import SMALL_BYTES, Journal
 from agi.core.dht.integrations.keyspace import RETRY_FOR_S, OwnKeys, owner
@@ -102,7 +108,7 @@ class SharedClient:
         return unwrap(client) if isinstance(client, SyncDHTClient) else client
 
     def _connected(self) -> DHTClient | SyncDHTClient:
-        with greenlets.once_free(self._lock):
+        with once_free(self._lock):
             if self._closed:
                 raise ClientClosed(self._closed)
             if self._client is None:
@@ -159,7 +165,7 @@ class SharedClient:
         self.store = self.store if self.connected else ""
 
     def close(self) -> None:
-        with greenlets.once_free(self._lock):
+        with once_free(self._lock):
             client = self._client
             self._client = None
             self._closed = self._closed or "the client is closed"

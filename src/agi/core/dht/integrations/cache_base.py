@@ -9,7 +9,7 @@ from datetime import timedelta
 from typing import Any, TypeVar
 
 from agi.core.dht.client import DHTClient, SyncDHTClient
-from agi.core.dht.client.api.base import core_of
+from agi.core.dht.client.extension import core_of
 from agi.core.dht.errors import DHTError, Unavailable
 from agi.core.dht.integrations.base import RECONNECT_S, Integration
 from agi.core.dht.runtime.retry import is_retryable

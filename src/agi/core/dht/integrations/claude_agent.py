@@ -18,7 +18,7 @@ import json
 from collections.abc import AsyncIterator, Callable
 from typing import Any
 
-from agi.core.dht.client.api.base import core_of
+from agi.core.dht.client.extension import core_of
 from agi.core.dht.cognitive.common import now_ms
 from agi.core.dht.integrations.cache_base import KeepsValues
 from agi.core.dht.integrations.frameworks import needs

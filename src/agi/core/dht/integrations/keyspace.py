@@ -26,13 +26,20 @@ from typing import Any, TypeVar
 from weakref import WeakKeyDictionary
 
 from agi.core.dht.client import DHTClient
-from agi.core.dht.client.api.base import core_of
-from agi.core.dht.client.api.large_values import LargeValues
-from agi.core.dht.client.api.multi_key import stored_values
-from agi.core.dht.client.api.parts import PartsStore
-from agi.core.dht.client.api.scan import next_entries, next_keys, start_scan
-from agi.core.dht.client.batching.state_machine import DELETE, GET, PUT, BatchKind
-from agi.core.dht.client.core.operations import new_op
+from agi.core.dht.client.extension import (
+    DELETE,
+    GET,
+    PUT,
+    BatchKind,
+    LargeValues,
+    PartsStore,
+    core_of,
+    new_op,
+    next_entries,
+    next_keys,
+    start_scan,
+    stored_values,
+)
 from agi.core.dht.errors import (
     AccessDenied,
     BatchError,

@@ -17,9 +17,8 @@ import logging
 import random
 from collections import deque
 
-from agi.core.dht.client import DHTClient
-from agi.core.dht.client.api.base import core_of
-from agi.core.dht.client.api.locks import Lock, LockControl
+from agi.core.dht.client import DHTClient, Lock
+from agi.core.dht.client.extension import LockControl, core_of
 from agi.core.dht.errors import ClientClosed, DHTError
 from agi.core.dht.protocol.hlc import physical_ms
 from agi.core.dht.protocol.registers.locks import lock_record_or_none

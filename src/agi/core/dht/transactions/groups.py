@@ -120,7 +120,9 @@ class GroupQueue:
         locks_at_once: whether a group, like a single transaction, requests all locks at once after its first conflict.
     """
 
-    def __init__(self, steps: StepRunner, new_attempt: Callable[[int, float, CallClock], Attempt]) -> None:
+    def __init__(
+        self, steps: StepRunner, new_attempt: Callable[[int, float, CallClock], Attempt], *, locks_at_once: bool = False
+    ) -> None:
         self._steps = steps
         self._new_attempt = new_attempt
         self._waiting: list[GroupMember] = []
@@ -129,7 +131,7 @@ class GroupQueue:
         """How many attempts use each key. An attempt counts until its intents are resolved."""
         self._forming = False
         self.combined = 0
-        self.locks_at_once = False
+        self.locks_at_once = locks_at_once
 
     def is_busy(self, keys: Collection[bytes]) -> bool:
         """Whether an attempt uses any of these keys, or a queued member waits for one."""

@@ -123,9 +123,7 @@ def usage_by_segment(scan: ScanSizes, prefix: str, warn: Callable[[str], object]
 
 
 def _scan_sizes(client: SyncDHTClient, progress: ProgressBar, prefix: str) -> Iterator[tuple[str, int]]:
-    from agi.core.dht.client.api.base import core_of
-    from agi.core.dht.client.api.scan import next_summaries, start_scan
-    from agi.core.dht.client.sync.bridge import runner_of, unwrap
+    from agi.core.dht.client.extension import core_of, next_summaries, runner_of, start_scan, unwrap
 
     core = core_of(unwrap(client))
     cursor = start_scan(core, prefix, page_size=SCAN_LIMIT_MAX)

@@ -20,7 +20,7 @@ from agi.core.dht.runtime.clock import SystemClock
 from agi.core.dht.types import LOCK_PREFIX, Consistency, lock_key
 
 if TYPE_CHECKING:
-    from agi.core.dht.client.sync.locks import SyncLock
+    from agi.core.dht.client import SyncLock
 
 NAME_VARIABLE = "AGI_DHT_LOCK_NAME"
 TOKEN_VARIABLE = "AGI_DHT_LOCK_TOKEN"

@@ -14,8 +14,7 @@ from agi.core.dht.cli.transfer import files
 from agi.core.dht.errors import UNREADABLE, InvalidRequest, NotFound
 
 if TYPE_CHECKING:
-    from agi.core.dht.client import CollectionItem, SyncDHTClient
-    from agi.core.dht.client.sync.search import SyncCollection
+    from agi.core.dht.client import CollectionItem, SyncCollection, SyncDHTClient
     from agi.core.dht.protocol.formats.vectors import Definition
 
 SHOWN_BYTES = 60

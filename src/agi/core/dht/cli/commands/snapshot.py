@@ -15,10 +15,19 @@ from agi.core.dht.cli import options, output
 from agi.core.dht.cli.argument import argument
 from agi.core.dht.cli.connection import EARLY, cluster_options, connected, connection_options, json_option
 from agi.core.dht.cli.progress import ProgressBar
-from agi.core.dht.client.api import snapshots
-from agi.core.dht.client.api.base import core_of
-from agi.core.dht.client.api.restore import ClusterRestore, batches
-from agi.core.dht.client.sync.bridge import runner_of, unwrap
+from agi.core.dht.client.extension import (
+    ClusterRestore,
+    batches,
+    copy_snapshot,
+    core_of,
+    delete_snapshot,
+    is_complete,
+    list_snapshots,
+    named,
+    runner_of,
+    unencrypted_nodes,
+    unwrap,
+)
 from agi.core.dht.errors import BatchError, DHTError, InvalidRequest, KeyFileUnusable, StorageCorrupt
 from agi.core.dht.local_mode.address import directory_of
 from agi.core.dht.protocol.wire.snapshots import SnapshotInfo
@@ -105,7 +114,7 @@ def snapshot(
     else:
         with connected() as client, _transfer_progress() as show:
             if copy is not None and to is not None:
-                taken = runner_of(client)(snapshots.copy_snapshot(core_of(unwrap(client)), copy, to, keep, show))
+                taken = runner_of(client)(copy_snapshot(core_of(unwrap(client)), copy, to, keep, show))
             else:
                 pause = 1.0 if max_pause is None else max_pause
                 taken = client.snapshot(to, keep=keep, max_pause=pause, on_progress=show)
@@ -160,7 +169,7 @@ def _list(to: Path | None) -> None:
     damaged: dict[str, str] = {}
     if to is None:
         with connected() as client:
-            infos, errors = runner_of(client)(snapshots.list_snapshots(core_of(unwrap(client))))
+            infos, errors = runner_of(client)(list_snapshots(core_of(unwrap(client))))
         found = [(info, None) for info in infos]
     else:
         with contextlib.closing(BackupDirectory(to).open()) as backup:
@@ -168,7 +177,7 @@ def _list(to: Path | None) -> None:
         found = [(manifest.info, manifest.size) for manifest in manifests]
         errors = {}
     rows: list[dict[str, Any]] = [
-        {"name": i.name, "taken_ms": i.taken_ms, "nodes": i.nodes, "complete": snapshots.is_complete(i), "bytes": size}
+        {"name": i.name, "taken_ms": i.taken_ms, "nodes": i.nodes, "complete": is_complete(i), "bytes": size}
         for i, size in found
     ]
     if output.as_json():
@@ -198,11 +207,11 @@ def _delete(name: str, to: Path | None) -> None:
         with connected() as client:
             run = runner_of(client)
             core = core_of(unwrap(client))
-            infos, errors = run(snapshots.list_snapshots(core))
+            infos, errors = run(list_snapshots(core))
             if all(info.name != name for info in infos):
                 _check_deleted(errors)
-            info = snapshots.named(infos, name)
-            run(snapshots.delete_snapshot(core, info))
+            info = named(infos, name)
+            run(delete_snapshot(core, info))
             errors = {node: error for node, error in errors.items() if node not in info.nodes}
     else:
         if name not in BackupDirectory(to).names():
@@ -350,7 +359,7 @@ def _restore_cluster(opened: OpenSnapshot, show: Callable[[int], None]) -> None:
     with connected(create=True) as client:
         run = runner_of(client)
         core = core_of(unwrap(client))
-        plain = run(snapshots.unencrypted_nodes(core)) if opened.encrypted else []
+        plain = run(unencrypted_nodes(core)) if opened.encrypted else []
         if plain:
             raise KeyFileUnusable(
                 f"the snapshot is encrypted, but {', '.join(plain)} would store it as plaintext: set "

@@ -70,8 +70,7 @@ def download(client: SyncDHTClient, key: str, out: Path | None, fence: Fence | N
 def delete_with_chunks(client: SyncDHTClient, key: str) -> bool:
     """Deletes a value and its chunks now. Returns whether it existed."""
     # The client is slow to import, and --help has no need.
-    from agi.core.dht.client.api.large_values import LargeValues
-    from agi.core.dht.client.sync.bridge import runner_of, unwrap
+    from agi.core.dht.client.extension import LargeValues, runner_of, unwrap
 
     return runner_of(client)(LargeValues(unwrap(client)).delete(key))
 
@@ -79,10 +78,8 @@ def delete_with_chunks(client: SyncDHTClient, key: str) -> bool:
 def scan_sizes(client: SyncDHTClient, prefix: str, preview_bytes: int, **span: Any) -> Iterator[tuple[Entry, int]]:
     """Yields the entries of a scan with the sizes of their values. A large value is cut off after `preview_bytes`."""
     # The client is slow to import, and --help has no need.
-    from agi.core.dht.client.api.base import core_of
-    from agi.core.dht.client.api.large_values import ValueReader
-    from agi.core.dht.client.api.scan import next_entries, start_scan
-    from agi.core.dht.client.sync.bridge import runner_of, unwrap
+    from agi.core.dht.client import ValueReader
+    from agi.core.dht.client.extension import core_of, next_entries, runner_of, start_scan, unwrap
     from agi.core.dht.parts import large, reassembly
 
     inner = unwrap(client)

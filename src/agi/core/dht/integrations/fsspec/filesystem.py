@@ -15,8 +15,7 @@ from pathlib import Path
 from typing import Any
 from weakref import WeakKeyDictionary
 
-from agi.core.dht.client.api.large_values import STEP_BYTES, split_at_chunks, write_all
-from agi.core.dht.client.arguments import CONNECT_VARIABLE, addresses_of
+from agi.core.dht.client.extension import CONNECT_VARIABLE, STEP_BYTES, addresses_of, split_at_chunks, write_all
 from agi.core.dht.integrations.base import SharedClient, in_thread, refuse_arguments
 from agi.core.dht.integrations.frameworks import needs
 from agi.core.dht.integrations.fsspec.downloads import Download

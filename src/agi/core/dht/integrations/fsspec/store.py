@@ -19,13 +19,17 @@ from datetime import UTC, datetime
 from operator import itemgetter
 from typing import Any, TypeAlias, TypeVar
 
-from agi.core.dht.client import DHTClient
-from agi.core.dht.client.api.base import core_of
-from agi.core.dht.client.api.chunk_store import ChunkStore, WriteTerms
-from agi.core.dht.client.api.large_values import LargeValues, ValueReader, ValueWriter
-from agi.core.dht.client.api.scan import next_summaries, start_scan
-from agi.core.dht.client.core import record_reads
-from agi.core.dht.client.core.base import ClientCore
+from agi.core.dht.client import DHTClient, ValueReader, ValueWriter
+from agi.core.dht.client.extension import (
+    ChunkStore,
+    ClientCore,
+    LargeValues,
+    WriteTerms,
+    core_of,
+    next_summaries,
+    read_summary,
+    start_scan,
+)
 from agi.core.dht.errors import (
     AccessDenied,
     BatchError,
@@ -130,7 +134,7 @@ class FileStore(KeepsValues):
 
     async def summary(self, path: str) -> Entry | None:
         """Like `entry`, but does not read the content. Only `size_of` can use the entry's value."""
-        return await self._look_up(path, record_reads.read_summary)
+        return await self._look_up(path, read_summary)
 
     async def _look_up(
         self, path: str, read: Callable[[ClientCore, str, float | None], Awaitable[Entry | None]]

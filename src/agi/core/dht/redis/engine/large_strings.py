@@ -10,8 +10,7 @@ from collections.abc import Mapping
 from typing import Self
 
 from agi.core.dht.client import DHTClient
-from agi.core.dht.client.api.chunk_store import ChunkStore, chunks_of
-from agi.core.dht.client.api.large_values import upload
+from agi.core.dht.client.extension import ChunkStore, chunks_of, upload
 from agi.core.dht.errors import ClientClosed, OutcomeUnknown
 from agi.core.dht.redis.model.item import ChunkedString, Item
 from agi.core.dht.redis.model.values import STRING_TYPES, dump

@@ -12,9 +12,7 @@ from collections.abc import Collection
 from functools import partial
 from typing import TypeAlias
 
-from agi.core.dht.client.api.base import core_of
-from agi.core.dht.client.api.transactions import read_versions
-from agi.core.dht.client.core.record_reads import ABSENT_FLAGS, read_with_tombstones
+from agi.core.dht.client.extension import ABSENT_FLAGS, core_of, read_versions, read_with_tombstones
 from agi.core.dht.protocol.formats.record import FLAGS, HEADER, hlc_of
 from agi.core.dht.redis.engine.executor import STEP_S, Executor
 from agi.core.dht.transactions import known_versions

@@ -8,7 +8,7 @@ from collections import deque
 from typing import Any, NamedTuple, Protocol, Self
 
 from agi.core.dht.client import DHTClient
-from agi.core.dht.client.api.base import core_of
+from agi.core.dht.client.extension import core_of
 from agi.core.dht.errors import TimedOut
 from agi.core.dht.protocol.access import CHANGES
 from agi.core.dht.runtime.tasks import cancel_all
