@@ -148,7 +148,7 @@ async def job_graphs(client: DHTClient, n: int) -> None:
     """A random graph in two queues, with large results, a postponed job and one that fails."""
     rng = random.Random(n)
     queues = [client.queue(f"graph-{name}", tries=1) for name in "ab"]
-    postponed = set()
+    postponed: set[str] = set()
 
     async def run(queue: Queue, body: bytes) -> bytes:
         job = queue.current_job()

@@ -274,7 +274,7 @@ async def _move_one(entry: DHTEntry, source: StorageBackend, target: StorageBack
             elif _may_be_newer(entry, there, intent):
                 _log.warning("%.80r stays in the source: the target has an earlier write with a higher version", key)
                 return False
-            if await source._delete_unchanged(entry):
+            if await source._delete_unchanged(entry):  # noqa: SLF001  # Its class is in this module.
                 break
             now = await source.get(key)
         else:  # The entry was deleted or has expired, so its copy must go too.

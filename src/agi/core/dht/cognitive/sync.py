@@ -62,7 +62,7 @@ class SyncPlanCache(SyncService[PlanCache[V]], PlanCacheForwarders[V]):
         `make` must be synchronous, and runs in the calling thread. See `PlanCache.get_or_make` for the errors."""
         turns: list[PlanClaim[V]] = []
         try:
-            found = self._call(self._inner._plan_or_turn(request, lease, timeout, turns))
+            found = self._call(self._inner._plan_or_turn(request, lease, timeout, turns))  # noqa: SLF001  # It wraps that object.
             if found is not None:
                 return found
             plan = make()
@@ -124,7 +124,7 @@ class SyncServiceDirectory(SyncService[ServiceDirectory]):
         """Returns a live view of the instances of one service, or of all services. Use it in a `with` block."""
 
         def copy() -> LiveCopy:
-            return self._inner.follow(name)._copy
+            return self._inner.follow(name)._copy  # noqa: SLF001  # It wraps that object.
 
         return SyncServices(SyncLiveCopy(copy(), self._call, copy))
 

@@ -426,7 +426,14 @@ def _again(
     return kind(shared, *positional, **named)  # type: ignore[arg-type]  # `__init__` also accepts a SharedClient
 
 
+def origin_of(integration: Integration) -> tuple[object, object] | None:
+    """Returns the addresses and arguments that an integration was created with, or None if it was given a client."""
+    shared = integration._shared_client  # noqa: SLF001  # Its class is in this module.
+    return None if shared.supplied else (shared.place[0], integration._arguments)  # noqa: SLF001  # Its class is in this module.
+
+
 def allow_reconnect(integration: Any) -> None:
     """Lets a closed integration connect again on its next call, if it owns its client."""
-    if integration._shared_client.closed:
-        integration._shared_client.open()
+    shared = integration._shared_client  # noqa: SLF001  # Its class is in this module.
+    if shared.closed:
+        shared.open()

@@ -35,7 +35,7 @@ from agi.core.dht.integrations.application_modules import (
     is_application_module,
     nested_code,
 )
-from agi.core.dht.integrations.base import Integration
+from agi.core.dht.integrations.base import Integration, origin_of
 from agi.core.dht.integrations.lazy_imports import load_lazy_submodules, resolved
 
 __all__ = ["cache_version"]
@@ -398,8 +398,8 @@ class _Pickler(pickle.Pickler):
                 self.code.append(value)
             if is_local:  # A lambda or local class would fail the whole pickle.
                 return str, (value.__qualname__,)
-        if isinstance(value, Integration) and not value._shared_client.supplied:  # Its pickle has a random id.
-            return tuple, ([type(value), value._shared_client.place[0], value._arguments],)
+        if isinstance(value, Integration) and (origin := origin_of(value)) is not None:  # Its pickle has a random id.
+            return tuple, ([type(value), *origin],)
         return NotImplemented
 
 

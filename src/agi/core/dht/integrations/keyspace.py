@@ -142,7 +142,7 @@ class OwnKeys:
         """Returns a copy that is bound to the current client, instead of looking it up for every operation."""
         keys = copy.copy(self)
         client = self._client()
-        keys._client = lambda: client
+        keys._client = lambda: client  # noqa: SLF001  # The same class.
         return keys
 
     def start_background_task(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:

@@ -60,7 +60,7 @@ async def _functions(provider: Any) -> list[Any]:
     if hasattr(provider, "providers"):
         return [each for inner in provider.providers for each in await _functions(inner)]
     if hasattr(provider, "_inner"):  # A server mounted with a namespace or renamed components.
-        return [*provider.transforms, *await _functions(provider._inner)]
+        return [*provider.transforms, *await _functions(provider._inner)]  # noqa: SLF001  # FastMCP has no accessor.
     if hasattr(provider, "client_factory"):  # A proxy. Creating a client does not connect it.
         client = provider.client_factory()
         provider = (await client if inspect.isawaitable(client) else client).transport

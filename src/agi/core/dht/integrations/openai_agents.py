@@ -77,7 +77,7 @@ class DHTSession(KeepsValues, SessionABC):
         # off. The hook is private to the SDK, so a later version may lack it.
         if (window := getattr(self, "_take_history_window", lambda: None)()) is not None:
             window.limit = limit
-        if self._compaction_scope and (tail := sdk_session._compaction_tail.get()) is not None:
+        if self._compaction_scope and (tail := sdk_session._compaction_tail.get()) is not None:  # noqa: SLF001  # The SDK has no hook.
             tail.row_id = _TAIL_ID
         return _items((await self._tail(limit)).records)
 
@@ -130,7 +130,7 @@ class DHTSession(KeepsValues, SessionABC):
                     new = older[expired:] + new
             return await self._write(lambda journal: journal.replace(old, new))
 
-        snapshot = sdk_session._CompactionSnapshot(_items(tail.records), not tail.start, replace_suffix)
+        snapshot = sdk_session._CompactionSnapshot(_items(tail.records), not tail.start, replace_suffix)  # noqa: SLF001  # The SDK has no hook.
         return dataclasses.replace(snapshot, tail_id=_TAIL_ID) if self._compaction_scope else snapshot
 
     @property

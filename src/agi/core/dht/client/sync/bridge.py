@@ -109,12 +109,12 @@ class ReopenedAfterFork(SyncWrapper[S_co]):
 
 def unwrap(wrapper: SyncWrapper[T]) -> T:
     """Returns the asyncio object behind a blocking one. Its coroutines must run in the client's thread."""
-    return wrapper._inner
+    return wrapper._inner  # noqa: SLF001  # Its class is in this module.
 
 
 def runner_of(wrapper: SyncWrapper[Any]) -> CoroutineRunner:
     """Returns the function that runs a coroutine in the client's thread and blocks for its result."""
-    return wrapper._call
+    return wrapper._call  # noqa: SLF001  # Its class is in this module.
 
 
 def acquire_or_undo(

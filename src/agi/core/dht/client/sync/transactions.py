@@ -77,7 +77,7 @@ def run_transaction(attempts: TransactionRetries, change: Callable[[SyncTransact
 
 def _wait_for_writes(tx: SyncTransaction) -> None:
     """Waits for a write that another thread began before the function ended, so that the commit includes it."""
-    with tx._write_lock():
+    with tx._write_lock():  # noqa: SLF001  # Its class is in this module.
         pass
 
 

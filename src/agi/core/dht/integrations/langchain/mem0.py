@@ -93,7 +93,7 @@ def _update(provider: Any, vector_id: str, vector: object = None, payload: objec
 
 
 def _keyword_search(provider: Any, query: str, top_k: int = 5, filters: Mapping[str, Any] | None = None) -> Any:
-    hits = provider.client._keyword_hits(query, top_k, filters)
+    hits = provider.client._keyword_hits(query, top_k, filters)  # noqa: SLF001  # Hidden from users.
     return hits and [SimpleNamespace(id=found.id, score=score, payload=found.metadata) for found, score in hits]
 
 

@@ -19,7 +19,7 @@ import click
 from agi.core.dht.errors import BatchError, InvalidRequest, InvalidValue, printable
 from agi.core.dht.integrations.frameworks import needs
 from agi.core.dht.integrations.langgraph.checkpoints import CheckpointStep, Copy, StepPlace, Version
-from agi.core.dht.integrations.langgraph.saver import DHTSaver
+from agi.core.dht.integrations.langgraph.saver import DHTSaver, steps_of
 from agi.core.dht.integrations.langgraph.source_tables import Tables, open_tables
 from agi.core.dht.integrations.langgraph.writes import Typed, Write
 from agi.core.dht.runtime.entry_point import run
@@ -60,8 +60,7 @@ def _serialized(found: CheckpointTuple, target: DHTSaver) -> Copy:
 def _store(target: DHTSaver, copies: Iterable[Copy]) -> int:
     """Stores checkpoints, which come newest first, and returns their number. The heads are written last, so that a
     graph never resumes from a checkpoint whose history is incomplete."""
-    steps = target._steps
-    wait = target._wait
+    steps, wait = steps_of(target)
     digests: dict[tuple[str, str, str, Version], bytes] = {}
     heads: dict[tuple[str, str], StepPlace] = {}
     batch: list[tuple[StepPlace, CheckpointStep, dict[str, Typed], list[Write]]] = []
@@ -101,7 +100,8 @@ def _move_thread(tables: Tables, target: DHTSaver, thread: str) -> int:
     places = tables.places(thread)
     if not places:
         raise InvalidRequest(f"the source has no thread {thread!r}")
-    existing = target._wait(target._steps.ids(thread))
+    steps, wait = steps_of(target)
+    existing = wait(steps.ids(thread))
     if existing and existing.isdisjoint(place.id for place in places):
         raise InvalidValue("the target has a different thread with this id: delete it, or use another --prefix")
     for place in places:

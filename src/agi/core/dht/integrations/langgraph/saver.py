@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import secrets
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from datetime import timedelta
 from typing import Any
 
@@ -308,6 +308,11 @@ class DHTSaver(KeepsValues, PostgresCalls, BaseCheckpointSaver[str]):
                 break
             name = step.parent
         return steps.keys() - kept
+
+
+def steps_of(saver: DHTSaver) -> tuple[Steps, Callable[[Coroutine[Any, Any, Any]], Any]]:
+    """Returns a saver's stored checkpoints, and the function that waits for a call on them."""
+    return saver._steps, saver._wait  # noqa: SLF001  # Its class is in this module.
 
 
 def _order(write: Write) -> Any:
