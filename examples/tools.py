@@ -1,6 +1,6 @@
 """Two FastMCP servers share cached tool results, across a node failure.
 
-Run `python examples/tools.py` with the `keyvalue` extra and `fastmcp` installed. It starts a three-node cluster.
+Run `python examples/tools.py` with the `fastmcp` extra installed. It starts a three-node cluster.
 """
 
 import asyncio

@@ -5,6 +5,8 @@ from __future__ import annotations
 import ast
 import functools
 import re
+import sys
+import tomllib
 from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
@@ -117,6 +119,44 @@ def test_no_task_is_left_without_an_owner() -> None:
         and not (isinstance(node.value.func.value, ast.Name) and node.value.func.value.id == "group")
     ]
     assert lost == [], "a TaskGroup named `group` owns its tasks; all else has to be held"
+
+
+def _library_names(tree: ast.AST) -> Iterator[str]:
+    """Yields the full names that a module imports, and those of the attributes that it reads from them."""
+    imported = {}
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Import | ast.ImportFrom):
+            for each in node.names:
+                full = f"{node.module}.{each.name}" if isinstance(node, ast.ImportFrom) else each.name
+                bound = each.asname or each.name.partition(".")[0]
+                imported[bound] = full if each.asname or isinstance(node, ast.ImportFrom) else bound
+                yield full
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Attribute) and node.attr.startswith("_"):
+            first, _, rest = ast.unparse(node).partition(".")
+            if first in imported:
+                yield f"{imported[first]}.{rest}"
+
+
+def test_private_names_come_only_from_libraries_with_an_upper_bound() -> None:
+    """Any release may remove a private name, or one that hands out a private object, as click's `make_parser` does."""
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]
+    required = [
+        *project["dependencies"],
+        *(each for extra in project["optional-dependencies"].values() for each in extra),
+    ]
+    bounded = {match[1] for each in required if (match := re.match(r"([\w-]+)>=[\d.]+,<", each))}
+    allowed = {"agi", "lab", "_typeshed", *sys.stdlib_module_names, *bounded}
+    distributions = {"agents": "openai-agents"}
+    private = [
+        f"{file}: {name}"
+        for file, text in _texts().items()
+        for name in _library_names(ast.parse(text))
+        if re.search(r"\._(?!_)|^click\.parser\b", name)
+        if distributions.get(top := name.partition(".")[0], top) not in allowed
+    ]
+    assert private == []
+    assert [place for place, line in _lines() if ".make_parser(" in line] == []
 
 
 def test_no_import_cycles() -> None:
