@@ -4,6 +4,7 @@ import asyncio
 import itertools
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from unittest import mock
 
 import pytest
@@ -12,6 +13,7 @@ from waiting import HANG_S, blocking_until
 
 from agi.core.dht import ClientClosed, DHTError, NewItem, Overloaded, SyncDHTClient, TimedOut
 from agi.core.dht.client.api.transactions import ThreadTurn
+from agi.core.dht.client.arguments import queue_timeout_s
 from agi.core.dht.client.batching.sinks import OnEnd
 from agi.core.dht.client.core import base, turns, window
 from agi.core.dht.client.core.turns import Kind
@@ -239,6 +241,42 @@ async def test_healthy_calls_do_not_fail_behind_calls_that_need_a_silent_node(cl
     results = await asyncio.gather(*scans, return_exceptions=True)
 
     assert results[2:] == [[]] * 5
+
+
+@pytest.mark.parametrize("is_keyed", [False, True])
+async def test_the_default_timeout_of_a_submission_starts_with_its_turn(cluster, client, monkeypatch, is_keyed):
+    monkeypatch.setattr(window, "GAIN_MAX", 0)
+    cluster.rule(lambda source, *_: (0.3,) if source == "client" else None)
+    queue = client.queue("jobs")
+    began = now()
+
+    calls = [queue.submit(b"", key=f"key{number}" if is_keyed else "") for number in range(2 * CALLS)]
+    await asyncio.gather(*calls)
+
+    assert now() - began > queue_timeout_s()
+    assert (await queue.status()).waiting == 2 * CALLS
+    assert_nothing_is_left(client, Kind.TRANSACTION)
+
+
+async def test_a_submissions_own_timeout_includes_its_wait(cluster, client):
+    queue = client.queue("jobs")
+    cluster.rule(lambda source, *_: LOST if source == "client" else None)
+    began = now()
+
+    errors = await asyncio.gather(*await start_burst(partial(queue.submit, b""), timeout=5), return_exceptions=True)
+
+    assert all(isinstance(error, DHTError) for error in errors)
+    assert now() - began < 5.2
+
+
+async def test_a_waiting_submission_outlasts_an_outage_that_fails_the_transactions_before_it(cluster, client):
+    end_outage = cluster.rule(lambda source, *_: LOST if source == "client" else None)
+    asyncio.get_running_loop().call_later(5, end_outage)
+    transactions = await start_burst(partial(client.transact, lambda tx: tx.get("key")))
+
+    await client.queue("jobs").submit(b"")
+
+    assert all(isinstance(task.exception(), TimedOut) for task in transactions)
 
 
 async def test_a_task_that_outlives_its_transaction_waits_again(client):
