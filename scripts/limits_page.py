@@ -246,7 +246,7 @@ pinged every {keepalive.IDLE_PING_INTERVALS * base.PING_INTERVAL_S:g} s. Clients
 | Membership changes | one at a time | `ChangeRefused` |
 | Streaming rate during rebalancing | `migration.bytes_per_s` while clients are served | throttling |
 | Concurrent key listings for nodes that are receiving data | {migration.LISTS_MAX} | `Overloaded`; the other node asks again, or asks another one |
-| Requests that wait for a cold disk | {held_requests.KEYS_MAX:,} keys, or {held_requests.HELD_S_MAX:g} s | reads get `Overloaded`, and the node handles the oldest requests at once. Once many gets time out there, it also refuses those that would wait for a quarter of their timeout. |
+| Requests that wait for a cold disk | {held_requests.KEYS_MAX:,} keys, or {held_requests.HELD_S_MAX:g} s | reads get `Overloaded`, and the node handles the oldest requests at once. Once many reads time out there, it drops those, and refuses gets that would wait for a quarter of their timeout. |
 | Wait for a membership change, without a timeout | {membership_calls.CHANGE_STALL_S:g} s without progress | `TimedOut`; the change continues |
 | `wait-healthy`, without a timeout | {membership_calls.HEALING_STALL_S:g} s without progress | `TimedOut` |
 | Duration of `serve --leave` | `--leave-timeout`, or else {leave.STALL_S:g} s without progress | the node stops without leaving |

@@ -149,7 +149,7 @@ async def test_a_backlog_is_not_read_on_the_event_loop_after_a_disturbance(clust
     missed = []
     ahead = []
 
-    def handle(request):
+    def handle(request, _):
         ahead.append(len(disk.fetched) - request.id)
         if request.keys[0] not in disk.fetched:
             missed.append(request.id)
@@ -159,13 +159,13 @@ async def test_a_backlog_is_not_read_on_the_event_loop_after_a_disturbance(clust
     stalled = asyncio.get_running_loop().create_future()
     asyncio.get_running_loop().call_later(1.0 if disturbance == "stalled read" else 0.05, resolve, stalled, None)
     with mock.patch.object(disk, "start", return_value=stalled):
-        start(put(0, b"cold"))
+        start(put(0, b"cold"), None)
     disk.fetched.append(b"cold")
 
     disk.delay_s = 0.02
     disk.is_cold = disturbance != "warm on arrival"
     for number in range(1, 40):
-        start(put(number, b"cold%d" % number))
+        start(put(number, b"cold%d" % number), None)
     disk.is_cold = disturbance != "warm while waiting"
     await until(lambda: len(ahead) == 40)
 
@@ -266,10 +266,10 @@ async def test_a_resend_on_another_link_is_the_same_write_as_its_held_original(c
 async def test_the_oldest_write_goes_ahead_once_the_held_values_exceed_their_limit(cluster, monkeypatch):
     monkeypatch.setattr(held_requests, "BYTES_MAX", 2500)
     started = []
-    start = cluster.node(0).held.prefetching(lambda request: started.append(request.id))
+    start = cluster.node(0).held.prefetching(lambda request, _: started.append(request.id))
 
     for number in range(5):
-        start(Put(number, Consistency.ONE, 5000, [b"cold%d" % number], [bytes(1000)]))
+        start(Put(number, Consistency.ONE, 5000, [b"cold%d" % number], [bytes(1000)]), None)
 
     assert started == [0, 1, 2]
 
@@ -324,10 +324,10 @@ async def test_a_grpc_update_is_stamped_before_it_is_held(cluster):
 
 async def test_requests_without_a_link_keep_their_order(cluster):
     started = []
-    start = cluster.node(0).held.prefetching(lambda request: started.append(request.id))
+    start = cluster.node(0).held.prefetching(lambda request, _: started.append(request.id))
 
-    start(put(1, b"cold", b"k"))
-    start(put(2, b"k"))
+    start(put(1, b"cold", b"k"), None)
+    start(put(2, b"k"), None)
     await until(lambda: len(started) == 2)
 
     assert started == [1, 2]

@@ -117,8 +117,8 @@ def restore_not_inherited():
 def truncated_reads_end_sweeps():
     """The collectors give up on chunks that do not fit one reply."""
 
-    async def read_once(coordinator, request, trace):
-        return (await replied(coordinator().get, request, trace)).records
+    async def read_once(get, request, trace):
+        return (await replied(get, request, trace)).records
 
     return mock.patch.object(orphan_gc, "read_records", read_once)
 

@@ -68,7 +68,6 @@ class Coordinator:
         self._scanner = Scanner(self._coverage, self.proposer)
         self._searcher = Searcher(self._coverage, self._reads)
 
-        self.prefetcher = node.store.prefetcher
         self.get = self._reads.start
         self.write = self._writes.start
         self.update = self.updates.start
@@ -168,16 +167,15 @@ async def replied(start: Callable[[Any, ReplyTo, str], object], request: Request
     return reply
 
 
-async def read_records(coordinator: Callable[[], Coordinator], request: Get, trace: str) -> list[bytes | None]:
+async def read_records(get: Callable[[Get, ReplyTo, str], object], request: Get, trace: str) -> list[bytes | None]:
     """Reads keys through the node's own coordinator, in several requests if their values do not fit one reply. Raises
     the first error."""
 
     def start(keys: list[bytes], reply_to: ReplyTo) -> None:
-        coordinator().get(msgspec.structs.replace(request, keys=keys), reply_to, trace)
+        get(msgspec.structs.replace(request, keys=keys), reply_to, trace)
 
     found: dict[bytes, bytes | None] = {}
     while left := [key for key in dict.fromkeys(request.keys) if key not in found]:
-        await coordinator().prefetcher.fetch(left, values=True, within_s=request.timeout_ms / 2000)
         reply: GetReply = await answered(partial(start, left))
         if reply.error is not None:
             raise from_wire(*reply.error)

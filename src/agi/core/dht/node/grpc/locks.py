@@ -115,8 +115,7 @@ class _NodeLockStore:
 
     async def read_record(self, key: str, timeout: float) -> ObservedLock:
         message = Get(0, Consistency.LINEARIZABLE, math.ceil(timeout * 1000), [key.encode()])
-        get = self._node.held.prefetching(self._node.ready_coordinator().get)
-        reply: GetReply = await replied(get, message, self._trace)
+        reply: GetReply = await replied(self._node.start_get, message, self._trace)
         (record,) = reply.records
         version, value = (0, None) if record is None else (hlc_of(record), record[HEADER:])
         self._seen = observe_lock(self._seen, version, value, self.clock.boottime())

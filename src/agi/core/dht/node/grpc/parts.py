@@ -16,7 +16,7 @@ def parts_reader(node: ClusterNode, call: ServiceCall) -> ReadRecords:
     wanted = level_of(getattr(call.request, "consistency", 0)) or call.levels.read_consistency
 
     async def read_at(level: Consistency, keys: list[bytes]) -> list[bytes | None]:
-        return await read_records(node.ready_coordinator, Get(0, level, call.timeout_ms, keys), call.trace)
+        return await read_records(node.start_get, Get(0, level, call.timeout_ms, keys), call.trace)
 
     async def read(keys: list[bytes]) -> list[bytes | None]:
         # Chunks are immutable, so any replica that has them will do.

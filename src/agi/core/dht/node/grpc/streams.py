@@ -127,7 +127,7 @@ async def _send(call: ServiceCall, response: pb.GetStreamResponse) -> None:
 
 async def _record(node: ClusterNode, call: ServiceCall, key: str) -> bytes | None:
     message = Get(0, Consistency.LINEARIZABLE, call.timeout_ms, [key.encode()])
-    reply: GetReply = await replied(node.held.prefetching(node.ready_coordinator().get), message, call.trace)
+    reply: GetReply = await replied(node.start_get, message, call.trace)
     return reply.records[0]
 
 
