@@ -1,4 +1,4 @@
-"""`python -m lab` and `python -m bench` run their programs."""
+"""`python -m lab` and `python -m bench` run their programs, and every command that the project names exists."""
 
 from __future__ import annotations
 
@@ -64,3 +64,18 @@ def test_a_failed_simulation_prints_the_command_that_repeats_it(monkeypatch, cap
     for replay in re.findall(r"`python -m lab sim (.*)`", capsys.readouterr().out):
         assert simulation.main(replay.split()) == 1
     assert runs == failed
+
+
+def test_every_command_that_is_named_exists():
+    rules = re.findall(r"^([a-z][a-z -]*):", (ROOT / "Makefile").read_text("utf-8"), re.M)
+    known = {f"make {target}" for rule in rules for target in rule.split()}
+    known |= {f"python -m {package} {name}" for package, name in PROGRAMS}
+    paths = [*ROOT.glob("*.md"), ROOT / "pyproject.toml"]
+    for top in ("docs", "src", "lab", "bench", "scripts", "tests", ".github"):
+        paths += [path for path in (ROOT / top).rglob("*") if path.suffix in (".md", ".py", ".yml")]
+    command = re.compile(r"(?:`|^ {4}|run: )(make [a-z][a-z-]*|python -m (?:lab|bench) [a-z][a-z-]*)", re.M)
+
+    named = {(name, path.name) for path in paths for name in command.findall(path.read_text("utf-8"))}
+
+    assert len(named) > 100
+    assert [(name, file) for name, file in named if name not in known and file != "CHANGELOG.md"] == []
