@@ -11,6 +11,9 @@ from pathlib import Path
 
 import pytest
 
+from agi.core.dht.protocol import space
+from agi.core.dht.storage import reserve
+
 ROOT = Path(__file__).parents[3]
 PAGES = [*ROOT.glob("*.md"), *sorted((ROOT / "docs").rglob("*.md"))]
 CODE = [
@@ -61,6 +64,20 @@ def test_prose_uses_plain_words() -> None:
 def test_the_page_of_limits_is_current() -> None:
     written = runpy.run_path(str(ROOT / "scripts/limits_page.py"))["PAGE"]
     assert (ROOT / "docs/limits.md").read_text(encoding="utf-8") == written, "change scripts/limits_page.py"
+
+
+def test_the_guide_to_full_disks_has_the_sizes_of_the_code() -> None:
+    page = " ".join((ROOT / "docs/operations.md").read_text(encoding="utf-8").split())
+    phrases = [
+        f"writes at most {space.SMALL_BYTES >> 10} KiB",
+        f"grows by at most {space.IGNORED_GROWTH_BYTES} bytes",
+        f"reserve and up to {reserve.SPARE_BYTES >> 20} MiB more",
+        f"its log and {reserve.RESUME_SPARE_BYTES >> 20} MiB more",
+        f"never had {2 * reserve.STEP_BYTES >> 20} MiB free",
+        f"less than {reserve.DATA_BYTES_MIN >> 20} MiB of data",
+        f"closes with {reserve.LOW_SPACE_BYTES >> 20} MiB free",
+    ]
+    assert [phrase for phrase in phrases if phrase not in page] == []
 
 
 def _has_heading(page: Path, anchor: str) -> bool:
