@@ -8,6 +8,7 @@ import errno
 import gc
 import gzip
 import io
+import itertools
 import json
 import multiprocessing
 import pickle
@@ -34,6 +35,7 @@ from agi.core.dht import InvalidRequest, InvalidTTL, Unavailable
 from agi.core.dht.client.api import scan
 from agi.core.dht.integrations.fsspec import store
 from agi.core.dht.integrations.fsspec.downloads import Download
+from agi.core.dht.integrations.fsspec.files import WINDOW_BYTES, ReadingFile
 from agi.core.dht.local import LocalCluster
 from agi.core.dht.parts.large import MARK, chunk_prefix, work_under
 
@@ -1307,3 +1309,60 @@ def test_lines_and_small_reads_agree_with_a_file_in_memory(fs, prefix, cache_typ
     for call in (file.readline, file.peek, lambda: file.read(1)):
         with pytest.raises(ValueError, match="closed"):
             call()
+
+
+@contextlib.contextmanager
+def _handler_at(point, handler):
+    """Calls `handler` at one of the points where Python may run a signal handler: at the start of a function, or after
+    a built-in one. Yields a list that is empty if the block had fewer points."""
+    points = itertools.count()
+    reached = []
+
+    def profile(frame, event, argument):
+        is_in_file = frame.f_globals["__name__"] == ReadingFile.__module__
+        if is_in_file and event in ("call", "c_return") and next(points) == point:
+            reached.append(point)
+            handler()
+
+    sys.setprofile(profile)
+    try:
+        yield reached
+    finally:
+        sys.setprofile(None)
+
+
+@pytest.mark.parametrize("call", [("read", 100), ("readline",), ("peek",)], ids=lambda call: call[0])
+@pytest.mark.parametrize("start", [0, 1000, WINDOW_BYTES - 10, WINDOW_BYTES])
+@pytest.mark.parametrize("raises", [False, True])
+def test_a_signal_handler_neither_ends_a_file_early_nor_skips_a_window(fs, prefix, call, start, raises):
+    content = b"".join(b"%099d\n" % number for number in range(1000))
+    fs.pipe(path := f"{prefix}/lines", content)
+    name, *arguments = call
+
+    def handler():
+        if raises:
+            raise KeyboardInterrupt
+        position = file.tell()
+        file.seek(90_000)
+        assert file.read(100) == content[90_000:90_100]
+        file.seek(position)
+
+    with fs.open(path) as file:
+        for point in itertools.count():
+            file.seek(90_000)
+            file.seek(0)
+            file.read(min(start, 1))
+            file.seek(start)
+            data = None
+            with contextlib.suppress(KeyboardInterrupt), _handler_at(point, handler) as reached:
+                data = getattr(file, name)(*arguments)
+            if data is None:
+                assert start <= file.tell() <= start + 100
+            elif name == "peek":
+                assert (data, file.tell()) == (content[start : start + max(1, len(data))], start)
+            else:
+                assert data == getattr(io.BytesIO(content[start:]), name)(*arguments)
+                assert file.tell() == start + len(data)
+            if not reached:
+                break
+    assert point > 0
