@@ -5,12 +5,15 @@ from __future__ import annotations
 import random
 import sys
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
+from unittest import mock
 
 import pytest
 from cluster import ThreadedCluster
+from waiting import HANG_S
 
-from agi.core.dht import InvalidRequest
+from agi.core.dht import InvalidRequest, TimedOut
 from agi.core.dht.watch.inbox import OFFERED_MAX, OFFERED_VALUE_BYTES_MAX, Events
 
 
@@ -90,5 +93,39 @@ def test_a_backlog_takes_few_calls_and_closing_ends_it():
             watch.close()
             with pytest.raises(InvalidRequest, match="closed"):
                 watch.next(1)
+    finally:
+        cluster.stop()
+
+
+def test_a_large_value_that_keeps_changing_keeps_its_turn():
+    inbox = Events()
+    large = bytes(OFFERED_VALUE_BYTES_MAX + 1)
+    inbox.on_change(b"hot", 1, large)
+    inbox.on_change(b"other", 2, b"")
+    inbox.offer()
+    inbox.on_change(b"hot", 3, large)
+    assert [event.version for event in iter(lambda: next_event(inbox), None)] == [3, 2]
+
+
+def test_a_call_times_out_although_other_threads_keep_taking_its_events():
+    cluster = ThreadedCluster(1)
+    try:
+        with cluster.client() as client, client.watch(prefix="key") as watch:
+            assert watch.next(30).complete
+            inbox = watch._inner._inbox
+            call = watch._call
+            until = time.monotonic() + HANG_S
+
+            async def change():
+                inbox.on_change(b"key", 1, b"")
+
+            def lose_the_event(steps):
+                call(change())
+                call(steps)
+                assert inbox.take_offered()
+                assert time.monotonic() < until, "each lost event has restarted the timeout"
+
+            with mock.patch.object(watch, "_call", lose_the_event), pytest.raises(TimedOut):
+                watch.next(0.05)
     finally:
         cluster.stop()
