@@ -306,3 +306,21 @@ async def test_a_manifest_that_misses_its_deadline_is_written_under_a_new_lease(
         if fields:
             assert await upload(served, VALUE, if_absent=True, **fields) == version
         await left(await cluster.client(), 11)
+
+
+@pytest.mark.parametrize("fields", [{}, {"idempotency_key": "once"}, {"client_id": "c", "sequence": 1, "retry": True}])
+async def test_a_manifest_expires_before_its_chunks_if_the_node_was_suspended(fields: dict[str, Any]) -> None:
+    finish = ChunkUpload.finish
+
+    async def suspended(self: ChunkUpload) -> bytes:
+        cluster.clocks[0].ahead_ms += int(2000 * large.OUTLIVE_S)  # The monotonic clock stands still meanwhile.
+        return await finish(self)
+
+    async with Cluster(1) as cluster, serving(cluster.node(0)) as served:
+        with mock.patch.object(ChunkUpload, "finish", suspended):
+            await upload(served, VALUE, ttl_ms=3_600_000, **fields)
+        first, data = await download(served)
+        assert data == VALUE
+        client = await cluster.client()
+        chunks_expire_ms = min([entry.expires_ms async for entry in client.iterate_entries(large.CHUNK_PREFIX)])
+        assert chunks_expire_ms - first.record.expires_at_ms > 1000 * large.OUTLIVE_S / 2

@@ -32,6 +32,7 @@ class ChunkUpload:
         left_s: returns the seconds left of the value's TTL, or None if it has none. It raises once they have run out.
         needs_all: whether all replicas must acknowledge each chunk.
         chunks_expire: whether the chunks get the value's TTL. Otherwise the nodes collect them once it has expired.
+        has_expiry_time: whether the manifest is always written with an expiry time, rather than a relative TTL.
 
     Attributes:
         head: describes the chunks that may have been stored. It has an id from the first `add` on.
@@ -47,6 +48,7 @@ class ChunkUpload:
         *,
         needs_all: bool,
         chunks_expire: bool = True,
+        has_expiry_time: bool = False,
     ) -> None:
         self.head = LargeHead(0, chunk_bytes)
         self.has_lease = False
@@ -55,6 +57,7 @@ class ChunkUpload:
         self._left_s = left_s
         self._level = Consistency.ALL if needs_all else Consistency.QUORUM
         self._chunks_expire = chunks_expire
+        self._has_expiry_time = has_expiry_time
         self._start = bytearray()
         """The start of the value if it is a collection's item, whose manifest repeats the metadata and vectors."""
         self._deadline_ms = 0
@@ -112,15 +115,18 @@ class ChunkUpload:
         renews the lease and tries once more.
 
         Args:
-            write: writes the manifest. It gets the write's deadline, and either 0 or an expiry time that replaces a
-                relative TTL. Both are milliseconds by the nodes' clocks.
+            write: writes the manifest. It gets the write's deadline, and either 0 or the time by which the manifest
+                must expire. Both are milliseconds by the nodes' clocks.
         """
         deadline_ms = self._deadline_ms
+        expires_ms = 0
         left_s = self._left_s() if self._expires_ms else None
-        if left_s:  # A relative TTL counts from the write's arrival.
+        if self._has_expiry_time:
+            expires_ms = self._expires_ms
+        elif left_s:  # A relative TTL counts from the write's arrival.
             deadline_ms = min(deadline_ms, self._expires_ms + int((OUTLIVE_S / 2 - left_s) * 1000))
         try:
-            return await self._try_commit(write(deadline_ms, 0))
+            return await self._try_commit(write(deadline_ms, expires_ms))
         except Unavailable as error:
             if reason_of(error) is not Reason.PAST_DEADLINE:
                 raise

@@ -228,7 +228,9 @@ class Upload:
         self._store = NodeUploadStore(node, call)
         self._until = node.clock.monotonic() + op.ttl_ms / 1000 if op.ttl_ms else None
         left_s = partial(_left_s, node, self._until, call.request.ttl_ms)
-        self._chunks = ChunkUpload(self._store, self._key, CHUNK_BYTES, left_s, needs_all=op.needs_all)
+        self._chunks = ChunkUpload(
+            self._store, self._key, CHUNK_BYTES, left_s, needs_all=op.needs_all, has_expiry_time=True
+        )
 
     async def run(self, commit: Callable[[bytes], Awaitable[int]]) -> int:
         """Receives the value, and returns its version.
@@ -237,8 +239,10 @@ class Upload:
             commit: executes `op`, given a digest of the request that is the same for all attempts.
         """
 
-        async def write(deadline_ms: int = 0, _expires_ms: int = 0) -> int:
+        async def write(deadline_ms: int = 0, expires_ms: int = 0) -> int:
             self._op.deadline_ms = deadline_ms
+            if expires_ms:  # It is earlier if the machine was suspended, which the monotonic clock does not count.
+                self._op.expires_ms = min(self._op.expires_ms, expires_ms)
             return await commit(digest)
 
         try:
