@@ -54,7 +54,7 @@ class DHTSaver(KeepsValues, PostgresCalls, BaseCheckpointSaver[str]):
         client: a connected client, or None to use AGI_DHT_CONNECT (docs/integrations.md).
         prefix: the prefix of all keys.
         ttl_seconds: a thread expires after this long without a new checkpoint, or up to 35% later. An active thread
-            keeps its whole history. None means no expiry. Applications that share threads must use the same value.
+            keeps its whole history. None means no expiry. A thread adopts a changed value at its next checkpoint.
         serde: the serializer. Defaults to LangGraph's.
     """
 
