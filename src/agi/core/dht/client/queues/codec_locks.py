@@ -1,4 +1,4 @@
-"""Lets threads take turns with a codec, which may keep a buffer or a compressor, and may serve several queues."""
+"""Lets one thread at a time use a codec, which may keep a buffer or a compressor, and may serve several queues."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ STRIPES = 251
 CHECK_S = 0.1
 
 
-class Turn:
+class CodecLock:
     """A reentrant lock that does not deadlock with the import system.
 
-    A codec such as pickle may import a module while it has the turn. If the thread that is importing that module needs
+    A codec such as pickle may import a module while it has the lock. If the thread that is importing that module needs
     the codec, it goes ahead: the other call cannot continue until the import has ended, so this is like a nested call.
     """
 
@@ -26,7 +26,7 @@ class Turn:
         """The thread that last took the lock."""
 
     def call(self, function: Callable[[], T]) -> T:
-        """Calls a function during this thread's turn. Ctrl-C could interrupt a context manager that has the lock."""
+        """Calls a function under the lock. Ctrl-C could interrupt a context manager that has acquired it."""
         has_lock = False
         try:
             while not self._lock.acquire(timeout=CHECK_S):
@@ -50,10 +50,10 @@ def _waits_for_this_threads_import(thread: int) -> bool:
     return getattr(frame.f_locals.get("self"), "owner", None) == threading.get_ident()
 
 
-_turns: dict[tuple[int, int], Turn] = {}
+_locks: dict[tuple[int, int], CodecLock] = {}
 
 
-def turn_with(codec: object) -> Turn:
+def lock_of(codec: object) -> CodecLock:
     """Returns a codec's lock. They are striped, as a codec need not allow weak references. A fork gets new ones."""
     stripe = os.getpid(), id(codec) % STRIPES
-    return _turns.get(stripe) or _turns.setdefault(stripe, Turn())
+    return _locks.get(stripe) or _locks.setdefault(stripe, CodecLock())
