@@ -178,6 +178,30 @@ async def test_the_disk_skips_a_backlog_whose_callers_have_gone():
         assert node.store.prefetcher.completed < 4 * READS_PER_S
 
 
+@pytest.mark.parametrize("pause_s", [3, 30])
+async def test_a_healthy_disk_serves_bursts_again_after_its_node_has_paused(pause_s, monkeypatch):
+    async with slow_cluster(1) as cluster:
+        clock = cluster.node(0).clock
+        get = await as_parts_of_a_value(cluster)
+        keys = (f"cold:{number}" for number in itertools.count())
+
+        async def burst(count):
+            errors = await asyncio.gather(*(get(next(keys)) for _ in range(count)), return_exceptions=True)
+            return sum(isinstance(error, DHTError) for error in errors)
+
+        held = asyncio.ensure_future(burst(READS_PER_S))
+        await asyncio.sleep(0.001)
+        monotonic = clock.monotonic
+        monkeypatch.setattr(clock, "monotonic", lambda: monotonic() + pause_s)
+        await held
+        failures = []
+        for _ in range(10):
+            await asyncio.sleep(1)
+            failures.append(await burst(READS_PER_S // 4))
+
+    assert failures[1:] == [0] * 9
+
+
 @pytest.mark.parametrize("call", ["get", "get_many", "scan"])
 async def test_a_coordinator_tells_the_replicas_how_long_its_caller_waits(call):
     timeouts = []

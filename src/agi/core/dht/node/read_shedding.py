@@ -61,7 +61,10 @@ class ReadShedding:
     def note_wait(self, read: Read, backlog: int, waited_s: float, now: float) -> None:
         """Learns from a read whose keys the disk has read. `backlog` is as on its arrival."""
         weight = min(1.0, len(read.keys) / RECENT_KEYS)
-        self._s_per_key += weight * (waited_s / max(1, backlog + len(read.keys)) - self._s_per_key)
+        s_per_key = waited_s / max(1, backlog + len(read.keys))
+        self._s_per_key += weight * (s_per_key - self._s_per_key)
+        if not backlog:  # After a stall, too few reads would be admitted to correct the average.
+            self._s_per_key = min(self._s_per_key, s_per_key)
         has_expired = read.timeout_ms is not None and waited_s > max(read.timeout_ms / 1000, self._queue_s)
         self._expired_share += weight * (has_expired - self._expired_share)
         if has_expired and self._expired_share > EXPIRED_SHARE:
