@@ -279,6 +279,20 @@ async def test_a_waiting_submission_outlasts_an_outage_that_fails_the_transactio
     assert all(isinstance(task.exception(), TimedOut) for task in transactions)
 
 
+@pytest.mark.parametrize("timeout", [None, 1])
+async def test_a_submission_inside_another_clients_transaction_takes_at_most_one_turn(cluster, client, timeout):
+    other = await cluster.client()
+    queue = client.queue("jobs")
+    keys = (f"key{number}" for number in itertools.count())
+
+    await asyncio.gather(
+        *(other.transact(lambda _: queue.submit(b"", key=next(keys)), timeout=timeout) for _ in range(6))
+    )
+
+    assert (await queue.status()).waiting == 6
+    assert_nothing_is_left(client, Kind.TRANSACTION)
+
+
 async def test_a_task_that_outlives_its_transaction_waits_again(client):
     async def later():
         await asyncio.sleep(1)
