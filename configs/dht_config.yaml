@@ -351,12 +351,12 @@ dht:
 
     # The rate limit for the repairs that a node starts. It applies only while clients are being served. (integer,
     # 1024 to 17179869184) [bytes per second]
-    bytes_per_s: 8388608
+    bytes_per_s: 67108864
 
     # How fast a node scans its keys while it serves clients, to build its Merkle trees after a crash or to drop old
     # data. Repair cannot begin until the trees are built, which takes a busy node at least keys / build_keys_per_s
     # seconds. (integer, 100 to 10000000) [keys per second]
-    build_keys_per_s: 50000
+    build_keys_per_s: 200000
 
     # How fast a node verifies its records in the background. It pauses for a day after each pass. 0: never. (integer,
     # 0 to 17179869184) [bytes per second]
@@ -366,7 +366,7 @@ dht:
   migration:
     # The rate limit at which a node receives data during a membership change, while clients are being served.
     # (integer, 1024 to 17179869184) [bytes per second]
-    bytes_per_s: 67108864
+    bytes_per_s: 134217728
 
     # A membership change is aborted once a node that it needs has been down for this long, or a live node has made no
     # progress for this long (at least 30 s), for example because its disk is full. A change that needs a node which

@@ -23,6 +23,10 @@ class Break(NamedTuple):
 
 BREAKS = (
     Break("A node admits only its own user, or a certificate."),
+    Break(
+        "Repair and rebalancing have higher rate limits.",
+        r"dht\.(repair|migration)\.(bytes|build_keys)_per_s: default",
+    ),
     Break("UCX requires `--insecure`"),
     Break("`certs user`, `show` and `rotate` use your personal CA", r"certs (user|show|rotate): certs was 'certs'"),
     Break("Data directories, dumps and logs are private."),
