@@ -349,8 +349,8 @@ dht:
     # starts a repair, and wait-healthy does not check whether replicas differ. (integer, 0 to 86400000) [ms]
     interval_ms: 20000
 
-    # The rate limit for the repairs that a node starts. It applies only while clients are being served. (integer,
-    # 1024 to 17179869184) [bytes per second]
+    # The rate limit for the repairs that a node starts, and for inspecting and rewriting damaged data. It applies
+    # only while clients are being served. (integer, 1024 to 17179869184) [bytes per second]
     bytes_per_s: 67108864
 
     # How fast a node scans its keys while it serves clients, to build its Merkle trees after a crash or to drop old

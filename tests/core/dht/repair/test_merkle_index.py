@@ -11,7 +11,7 @@ from typing import Any
 from unittest import mock
 
 import pytest
-from cluster import LOST, Cluster
+from cluster import CLOCK, LOST, Cluster
 from contract.storage_harness import redis_server
 from repair.antientropy_support import NEVER, built
 from replica.replica_support import NOW_MS, Bench, DiskStore, LateStore, record, turn
@@ -26,7 +26,7 @@ from agi.core.dht.protocol.wire.node_messages import ArcListReply, ArcSumsReply
 from agi.core.dht.repair import merkle_index
 from agi.core.dht.repair.merkle_index import MerkleIndex, _cut
 from agi.core.dht.repair.pacing import Demand
-from agi.core.dht.ring import Ring, token_bytes
+from agi.core.dht.ring import TOKENS, Ring, token_bytes
 from agi.core.dht.storage.base import Page
 from agi.core.dht.storage.redis.store import RedisStore
 from agi.core.dht.types import Node as Member
@@ -349,6 +349,21 @@ async def test_trees_are_built_after_a_restart_while_writes_continue(monkeypatch
             await asyncio.sleep(0.001)
         assert written > 500
         assert await _same_trees(cluster.node(2), cluster.node(0))
+
+
+@pytest.mark.parametrize(("share", "urgency", "seconds"), [(0.0, 0.0, 8), (0.5, 0.0, 2), (0.0, 0.25, 2)])
+async def test_a_scan_that_nothing_waits_for_gets_a_quarter_of_the_rate(
+    share: float, urgency: float, seconds: float, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with Cluster(1, factor=1, settings={**NEVER, "dht.repair.build_keys_per_s": 100}) as cluster:
+        await (await cluster.client()).put_many({f"k{i}": b"v" for i in range(200)})
+        index = cluster.node(0).antientropy.merkle
+        await built(cluster)
+        monkeypatch.setattr(Demand, "busy", True)
+        index.pace.share = lambda: urgency
+        began = CLOCK.monotonic()
+        assert sum([len(page) async for page in index.walk((0, TOKENS - 1), share)]) == 200
+        assert CLOCK.monotonic() - began == pytest.approx(seconds, abs=0.5)
 
 
 async def _same_trees(one: ClusterNode, two: ClusterNode) -> bool:

@@ -33,8 +33,21 @@ async def commit_without_deadline(upload, write):
     return await write(0, 0)
 
 
-def halve_the_ttl(upload, store, key, chunk_bytes, left_s, real=ChunkUpload.__init__, **options):
-    real(upload, store, key, chunk_bytes, lambda: left_s() and left_s() / 2, **options)
+class ShortLivedStore:
+    """Stores chunks for half of their TTL, without telling the upload."""
+
+    def __init__(self, store):
+        self.store = store
+
+    def __getattr__(self, name):
+        return getattr(self.store, name)
+
+    def put(self, items, ttl_s, level):
+        return self.store.put(items, ttl_s and ttl_s / 2, level)
+
+
+def halve_the_ttl(upload, store, *arguments, real=ChunkUpload.__init__, **options):
+    real(upload, ShortLivedStore(store), *arguments, **options)
 
 
 async def commit_and_forget(upload, writing):
