@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 import itertools
 import os
+import pickle
 import random
 import signal
 import subprocess
@@ -18,6 +19,7 @@ import tempfile
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 import redis
 from bench.usage import tree_cpu_s
@@ -159,6 +161,34 @@ def large_value_mib(clients: Clients, count: int) -> None:
     (key,) = fresh(1)
     clients.blocking.put(key, value)
     assert clients.blocking.get(key) == value
+
+
+def files() -> Any:
+    import fsspec  # `make bench-regressions` installs it.
+
+    return fsspec.filesystem("dht")
+
+
+@workload(50_000)
+def line_of_a_text_file(clients: Clients, count: int) -> None:
+    with files().open("log.txt", "w") as file:
+        file.writelines(f"line {number}\n" for number in range(count))
+    with files().open("log.txt", "r") as file:
+        assert sum(1 for _ in file) == count
+
+
+@workload(20_000)
+def line_of_a_binary_file(clients: Clients, count: int) -> None:
+    files().pipe("rows.csv", b"0.25,0.5,0.75\n" * count)
+    with files().open("rows.csv") as file:
+        assert sum(1 for _ in file) == count
+
+
+@workload(20_000)
+def unpickled_item(clients: Clients, count: int) -> None:
+    files().pipe("items.pickle", pickle.dumps(list(range(count)), protocol=3))  # Without frames, it reads item by item.
+    with files().open("items.pickle") as file:
+        assert len(pickle.load(file)) == count
 
 
 @workload(200)

@@ -38,7 +38,8 @@ Measure = Callable[[str], float]
 def started(checkout: Path) -> Iterator[Measure]:
     """Starts a process that runs workloads with this checkout's package."""
     command = [sys.executable, "-P", regression_workloads.__file__]
-    environment = {**os.environ, "PYTHONPATH": f"{checkout / 'src'}{os.pathsep}{ROOT}"}
+    paths = [checkout / "src", ROOT, ROOT / "dist/fsspec"]
+    environment = {**os.environ, "PYTHONPATH": os.pathsep.join(map(str, paths))}
     with subprocess.Popen(
         command, env=environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
     ) as process:
