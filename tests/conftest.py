@@ -2,21 +2,19 @@
 
 from __future__ import annotations
 
-import atexit
 import gc
 import importlib.util
 import os
-import shutil
 import signal
 import subprocess
 import sys
-import tempfile
 from collections.abc import Generator
 from pathlib import Path
 
 import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
+from temporary_home import use_temporary_home
 
 from agi.core.dht import system
 from agi.core.dht.protocol.invariants import observe_violations
@@ -39,14 +37,7 @@ pytest.register_assert_rewrite(
 if system.NAME == "macOS":  # Its TMPDIR leaves no room for the paths of Unix sockets.
     os.environ.setdefault("PYTEST_DEBUG_TEMPROOT", "/tmp")
 
-# Nodes create their personal CA here, and not in the real home. So do those of the programs that tests run.
-os.environ["AGI_DHT_HOME"] = tempfile.mkdtemp(prefix="agi-dht-home-")
-os.environ.pop("AGI_DHT_INSECURE", None)
-atexit.register(
-    lambda pid, home: pid == os.getpid() and shutil.rmtree(home, ignore_errors=True),  # Not in a forked child.
-    os.getpid(),
-    os.environ["AGI_DHT_HOME"],
-)
+use_temporary_home()
 
 # Every run tries the same examples, and an example's duration depends on the machine, not on the code.
 settings.register_profile("untimed", derandomize=True, deadline=None, suppress_health_check=[HealthCheck.too_slow])

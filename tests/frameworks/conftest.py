@@ -8,9 +8,12 @@ import subprocess
 import uuid
 
 import pytest
+from temporary_home import use_temporary_home
 
 from agi.core.dht import SyncDHTClient
 from agi.core.dht.local import LocalCluster
+
+use_temporary_home()
 
 
 @pytest.fixture(autouse=True)

@@ -8,11 +8,14 @@ import pytest
 import redis
 from redis.backoff import ConstantBackoff
 from redis.retry import Retry
+from temporary_home import use_temporary_home
 
 from agi.core.dht.local import ClusterOfThreads, LocalCluster
 
 SETTINGS = {"redis.port": "0", "redis.flush": "true", "health.preset": "local"}
 PATIENT = Retry(ConstantBackoff(0.1), 100)
+
+use_temporary_home()
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
