@@ -189,7 +189,10 @@ class DHTFileSystem(AsyncFileSystem):
     @property
     def loop(self) -> Any:
         """The event loop of the blocking methods. Unlike the inherited property, it also works after a fork."""
-        return (self._pid == os.getpid() and self._loop) or get_loop()
+        try:
+            return super().loop or get_loop()
+        except RuntimeError:  # This process is a fork.
+            return get_loop()
 
     @classmethod
     def _strip_protocol(cls, path: Any) -> Any:
