@@ -12,6 +12,8 @@ from waiting import HANG_S
 
 from agi.core.dht import DHTClient, cli, system
 from agi.core.dht.agi_hpc.embedded import DHTServer, DHTServerConfig
+from agi.core.dht.config import Config
+from agi.core.dht.node.lifecycle.tls_setup import certificate_of
 from agi.core.dht.protocol.access import ADMIN, USER, Principal
 from agi.core.dht.security import personal
 from agi.core.dht.security.authority import issue_to_file, open_authority
@@ -55,6 +57,35 @@ def test_no_umask_lets_other_users_replace_the_ca(directory, create):
     finally:
         os.umask(umask)
     assert [path.stat().st_mode & 0o777 for path in (directory.parent, directory)] == [0o700, 0o700]
+
+
+@pytest.mark.posix
+@pytest.mark.parametrize(
+    ("mode", "key_mode", "expected"),
+    [(0o2770, 0o660, 0o700), (0o775, 0o600, 0o700), (0o757, 0o600, 0o700), (0o755, 0o600, 0o755)],
+)
+def test_a_node_closes_a_ca_that_others_may_change(directory, mode, key_mode, expected):
+    """The first case is a volume after Kubernetes has applied its fsGroup."""
+    open_authority(directory, personal.CLUSTER)
+    directory.chmod(mode)
+    (directory / "ca.key").chmod(key_mode)
+    assert certificate_of(Config(), "n0", "192.0.2.1").directory == directory
+    assert directory.stat().st_mode & 0o777 == expected
+
+
+@pytest.mark.posix
+@pytest.mark.parametrize("words", ["user ann --role reader", "rotate", "copy host --rsh true"])
+def test_root_creates_no_ca_that_the_owner_of_the_home_cannot_read(directory, words, capsys):
+    if os.geteuid():
+        pytest.skip("needs root")
+    directory.parent.mkdir()
+    os.chown(directory.parent, 61000, -1)
+    assert cli.main(["certs", *words.split()]) != 0
+    assert "start its node first" in capsys.readouterr().err
+    assert not directory.exists()
+
+    open_authority(directory, personal.CLUSTER)
+    assert cli.main(["certs", *words.split()]) == 0
 
 
 def test_a_client_creates_no_ca():

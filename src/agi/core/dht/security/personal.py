@@ -6,6 +6,7 @@ directory therefore trust each other without any setup.
 
 from __future__ import annotations
 
+import contextlib
 import os
 from collections.abc import Iterable
 from pathlib import Path
@@ -33,6 +34,20 @@ def home() -> Path:
 def directory() -> Path:
     """Returns the personal CA's directory, which may not exist yet. Raises ConfigError."""
     return home() / "certs"
+
+
+def close_if_others_may_write() -> bool:
+    """Makes this user's CA directory private if others may write it, and returns whether it did. Raises ConfigError.
+
+    They could add a CA of their own to the trusted ones. Kubernetes opens a volume like this to its fsGroup, and the
+    key would then be refused.
+    """
+    with contextlib.suppress(OSError):  # It does not exist yet, or is mounted read-only.
+        found = directory().stat()
+        if system.HAS_FILE_MODES and found.st_mode & 0o022 and found.st_uid == system.effective_user_id():
+            directory().chmod(0o700)
+            return True
+    return False
 
 
 def is_insecure() -> bool:
