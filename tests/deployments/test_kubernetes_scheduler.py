@@ -48,6 +48,23 @@ def test_a_pod_has_no_rack_unless_one_is_set() -> None:
     assert racks("--set", "settings.DHT_NODE_RACK=r1") == ["r1"]
 
 
+@pytest.mark.parametrize(
+    ("settings", "is_open"),
+    [
+        ("settings=null", False),
+        ("settings.DHT_SECURITY_MODE=optional", False),
+        ("settings.DHT_SECURITY_MODE=off", True),
+        ("settings.DHT_SECURITY_MODE=false", True),  # YAML reads an unquoted `off` as false.
+    ],
+)
+def test_a_backup_uses_plaintext_only_if_the_nodes_are_open(settings: str, is_open: bool) -> None:
+    values = f"backup.schedule=@daily,backup.claim=backups,{settings}"
+    chart = subprocess.check_output(
+        ["helm", "template", "dht", HERE.parents[1] / "deploy/helm/agi-dht", "--set", values]
+    )
+    assert (b"AGI_DHT_INSECURE" in chart) == is_open
+
+
 UPGRADE = """
 ip link set lo up
 export DHT_PEERS=127.0.2.1:7000,127.0.2.2:7000,127.0.2.3:7000 AGI_DHT_CONNECT=127.0.2.1:7000

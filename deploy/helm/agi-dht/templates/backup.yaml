@@ -39,6 +39,10 @@ spec:
                 capabilities: {drop: [ALL]}
               env:
                 - {name: AGI_DHT_CONNECT, value: "{{ .Release.Name }}.{{ .Release.Namespace }}.svc:7000"}
+                {{- /* YAML reads an unquoted `off` as false. */}}
+                {{- if has (toString (.Values.settings | default dict).DHT_SECURITY_MODE) (list "off" "false") }}
+                - {name: AGI_DHT_INSECURE, value: "1"}
+                {{- end }}
                 {{- if .Values.certs }}
                 - {name: AGI_DHT_IDENTITY, value: /etc/agi-dht/identity/identity.pem}
                 {{- else }}
