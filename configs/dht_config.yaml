@@ -52,7 +52,8 @@ dht:
 
     # The number of nodes, including this one, that form the cluster at its first start. Set it if an entry in
     # bootstrap_nodes resolves to several addresses, such as a headless service, because DNS answers may be
-    # incomplete. 0: each entry is one node. Nodes that join or restart do not need it. (integer, 0 to 1000) [nodes]
+    # incomplete. 0: each entry is one node. Nodes that join or restart do not need it. 1: a new node without peers
+    # serves at once, instead of waiting two seconds for former peers. (integer, 0 to 1000) [nodes]
     expected_nodes: 0
 
     # The id of a dead member to replace. This node joins through bootstrap_nodes and takes over its data. With
@@ -229,8 +230,8 @@ dht:
     # comma-separated outside YAML)
     allow_users: []
 
-    # A Unix socket for the Redis protocol, with or without redis.port. Only the node's own user can connect. In a
-    # cluster with certificates, clients also need a password. Empty: none. (a path of at most 100 bytes, or empty)
+    # A Unix socket for the Redis protocol, with or without redis.port. Only the node's own user can connect. With
+    # security.certs, clients also need a password. Empty: none. (a path of at most 100 bytes, or empty)
     unix_socket: ""
 
     # Whether FLUSHDB may empty database 0, and whether FLUSHALL works. Database 0 also holds the keys of native
@@ -423,8 +424,8 @@ dht:
   # The audit log of client activity (docs/encryption-and-audit.md).
   audit:
     # The events that are audited. access: client connections, refusals and operator commands. writes: also every
-    # write, before it is stored. all: also every read. auto: access if the node has certificates, otherwise off.
-    # (auto or off or access or writes or all)
+    # write, before it is stored. all: also every read. auto: access with security.certs, otherwise off. (auto or off
+    # or access or writes or all)
     level: auto
 
     # The audit log directory. Each node needs its own. Empty: audit in the data directory. (a path, or empty)

@@ -82,7 +82,8 @@ class ClusterConfig:
         integer(0, 1000),
         "The number of nodes, including this one, that form the cluster at its first start. Set it if an entry in "
         "`bootstrap_nodes` resolves to several addresses, such as a headless service, because DNS answers may be "
-        "incomplete. 0: each entry is one node. Nodes that join or restart do not need it.",
+        "incomplete. 0: each entry is one node. Nodes that join or restart do not need it. 1: a new node without peers "
+        "serves at once, instead of waiting two seconds for former peers.",
         unit="nodes",
         more="the first start waits for nodes that do not exist",
         less="the first start is refused, because there are more nodes than expected",

@@ -123,7 +123,7 @@ class AuditConfig:
         AUTO,
         choice(AUTO, "off", "access", "writes", "all"),
         "The events that are audited. `access`: client connections, refusals and operator commands. `writes`: also "
-        "every write, before it is stored. `all`: also every read. `auto`: `access` if the node has certificates, "
+        "every write, before it is stored. `all`: also every read. `auto`: `access` with `security.certs`, "
         "otherwise `off`.",
     )
     path: str = knob(
@@ -186,8 +186,8 @@ class RedisConfig:
     unix_socket: str = knob(
         "",
         text("a path of at most 100 bytes, or empty", r"[^\0]{0,100}"),
-        "A Unix socket for the Redis protocol, with or without `redis.port`. Only the node's own user can connect. In "
-        "a cluster with certificates, clients also need a password. Empty: none.",
+        "A Unix socket for the Redis protocol, with or without `redis.port`. Only the node's own user can connect. "
+        "With `security.certs`, clients also need a password. Empty: none.",
     )
     flush: bool = knob(
         False,

@@ -251,7 +251,7 @@ class Integration:
 
         Args:
             addresses: see `DHTClient.connect`.
-            identity: the client's certificate file, for secured clusters. Defaults to AGI_DHT_IDENTITY.
+            identity: the client's certificate file. Defaults to AGI_DHT_IDENTITY, or else to your personal one.
             settings: the other arguments of this class's constructor.
         """
         shared = SharedClient(None, addresses, identity)

@@ -92,7 +92,7 @@ def register(
     Args:
         cluster: node addresses or a connected client. Defaults to AGI_DHT_CONNECT. Pass addresses if `joblib.Parallel`
             runs the functions in other processes.
-        identity: the client's certificate file, for secured clusters. Defaults to AGI_DHT_IDENTITY.
+        identity: the client's certificate file. Defaults to AGI_DHT_IDENTITY, or else to your personal one.
         prefix: the prefix of all keys.
         ttl_seconds: results expire after this time. None means no expiry.
     """

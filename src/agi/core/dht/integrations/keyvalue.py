@@ -42,8 +42,8 @@ class DHTKeyValue(
 
         FastMCP("tools", session_state_store=DHTKeyValue.connect("localhost:7000"))
 
-    Any client with read access to the cluster can read the entries. To store tokens, use a secured cluster
-    (docs/security.md) or py-key-value's `FernetEncryptionWrapper`.
+    Any client with read access to the cluster can read the entries. To store tokens, restrict that with roles
+    (docs/security.md), or use py-key-value's `FernetEncryptionWrapper`.
 
     It also serves as `EventStore(storage=store)` for resumable streams, and as an OAuth provider's `client_storage`. A
     client's `OAuth(token_storage=store)` needs a prefix for each user, because tokens are keyed by the server's

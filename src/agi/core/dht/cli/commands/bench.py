@@ -111,7 +111,7 @@ def bench(
     elif connect is None or options.given_options(*CLUSTER_OPTIONS):
         if not any(key.removeprefix("dht.") == "security.certs" for key in pairs_of(settings)):
             options.warn_unused("--identity", when="on a temporary cluster without --set security.certs")
-            os.environ.pop(IDENTITY_VARIABLE, None)  # The temporary nodes have no certificates.
+            os.environ.pop(IDENTITY_VARIABLE, None)  # The temporary nodes would refuse it.
         connect = None
     batch = batch if options.given_options("--batch") else min(batch, keys)
     load = Load(keys, value_bytes, batch, run="" if connect is None else f"{secrets.token_hex(6)}:")

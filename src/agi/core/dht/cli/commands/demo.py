@@ -47,7 +47,7 @@ def demo() -> None:
     SIGKILL. Writes continue at QUORUM, and the node is restarted. Every file is then read back and checked against its
     SHA-256. The exit code is 0 only if all match. The demo cleans up after itself.
     """
-    os.environ.pop(IDENTITY_VARIABLE, None)  # The demo's nodes have no certificates.
+    os.environ.pop(IDENTITY_VARIABLE, None)  # The demo's nodes would refuse it.
     directory = Path(tempfile.mkdtemp(prefix="agi-dht-demo-"))
     try:
         report = system.run(until_sigterm(_run(directory)))

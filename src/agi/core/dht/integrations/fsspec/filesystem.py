@@ -120,7 +120,7 @@ class DHTFileSystem(AsyncFileSystem):
 
     Args:
         connect: node addresses, or a directory for local mode. Defaults to AGI_DHT_CONNECT.
-        identity: the client's certificate file, for secured clusters. Defaults to AGI_DHT_IDENTITY.
+        identity: the client's certificate file. Defaults to AGI_DHT_IDENTITY, or else to your personal one.
         prefix: a file's key is this prefix and its path. Defaults to "files:".
         ttl_seconds: files expire after this time. None means no expiry.
         batch_size: the number of files that one call transfers concurrently.
