@@ -59,6 +59,8 @@ def test_the_generated_forwarders_are_current(name: str) -> None:
     source = inspect.getsource(importlib.import_module(name))
     kinds = SCRIPT["FORWARDERS"][name]
     assert classes(source) == classes(SCRIPT["forwarders"](kinds)), "run `make generate`"
+    wrappers_module = re.compile(r"^from (\S+) import .*\bSyncWrapper\b", re.M)
+    assert wrappers_module.findall(source) == wrappers_module.findall(SCRIPT["forwarders"](kinds))
     assert not re.search(r"\bawait\b|async with", source)
     assert [kind for kind in kinds if name not in {base.__module__ for base in kind.__mro__}] == []
 
