@@ -11,12 +11,15 @@ from unittest import mock
 
 import pytest
 from cluster import Cluster, KeptStore
+from grpc import StatusCode
 
 from agi.core.dht import Consistency, DHTError, Overloaded
 from agi.core.dht.coordinator.coordinator import read_records, replied
 from agi.core.dht.node import held_requests
 from agi.core.dht.node.grpc.gateway import Gateway
 from agi.core.dht.node.grpc.messages import raise_first
+from agi.core.dht.node.grpc.service import Service
+from agi.core.dht.proto.dht_pb2 import GetRequest
 from agi.core.dht.protocol.wire.messages import Get, ReplicaRead
 from agi.core.dht.ring import token_bytes
 from agi.core.dht.storage.prefetch import Prefetcher
@@ -129,6 +132,27 @@ async def test_at_twice_their_capacity_disks_serve_over_half_of_it_and_then_reco
     assert overloaded["ok"] > overloaded.total() / 4
     assert overloaded[Overloaded] > 0.9 * (overloaded.total() - overloaded["ok"])
     assert set(recovered) == {"ok"}
+
+
+@pytest.mark.parametrize(
+    ("nodes", "keys_max"), [(1, held_requests.KEYS_MAX), (3, held_requests.KEYS_MAX), (3, 10)], ids=str
+)
+async def test_grpc_reports_a_refused_read_with_the_status_that_its_retry_policy_retries(nodes, keys_max, monkeypatch):
+    monkeypatch.setattr(held_requests, "KEYS_MAX", keys_max)
+    statuses = Counter()
+
+    async def abort(status, *_):
+        statuses[status] += 1
+        raise DHTError
+
+    context = mock.Mock(abort=abort, time_remaining=lambda: None, invocation_metadata=lambda: None)
+    async with slow_cluster(nodes) as cluster:
+        services = itertools.cycle(Service(node, cluster.fatal.append) for node in cluster.living())
+
+        await offer(lambda key: next(services).Get(GetRequest(key=key), context), 3 * READS_PER_S, seconds=6)
+
+        assert all(node.metrics.overloads for node in cluster.living())
+    assert set(statuses) == {StatusCode.UNAVAILABLE}
 
 
 @pytest.mark.parametrize(
