@@ -6,13 +6,14 @@ import asyncio
 import contextvars
 import random
 from typing import Any
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, patch
 
 import pytest
 from cluster import Cluster
 from redis_callers import Caller
 
-from agi.core.dht.redis.engine import snapshots
+from agi.core.dht.coordinator.transactions import IntentResolver
+from agi.core.dht.redis.engine import snapshots, wide_writes
 from agi.core.dht.redis.engine.executor import Executor
 from agi.core.dht.types import VALUE_BYTES_MAX
 
@@ -142,3 +143,24 @@ async def test_a_large_string_that_is_replaced_during_a_read(monkeypatch: pytest
         monkeypatch.setattr(Executor, "_read_chunks", find_no_chunks)
         *_, reply = [await ask(command) for command in commands.split("|")]
         assert reply in ([b"new", b"new"], [[b"new", b"new"]])
+
+
+@pytest.mark.parametrize("is_first_cancelled", [False, True])
+async def test_wide_commands_of_one_port_do_not_poll_the_keys_of_its_msets(is_first_cancelled: bool) -> None:
+    keys = [f"k{number}" for number in range(3 * snapshots.KEYS_MAX)]
+    async with Cluster(3) as cluster:
+        ask = Caller(await cluster.client())
+        msets = [" ".join(["MSET", *(f"{key} {value}" for key in keys)]) for value in range(3)]
+        await ask.session.store()
+        began = asyncio.get_running_loop().time()
+
+        with patch.object(IntentResolver, "park", autospec=True, side_effect=IntentResolver.park) as park:
+            first, *others = (asyncio.ensure_future(ask(command)) for command in msets)
+            await asyncio.sleep(0.0001)
+            if is_first_cancelled:
+                first.cancel()
+            await asyncio.gather(*others)
+            assert await ask(" ".join(["MGET", *keys])) == [b"2"] * len(keys)
+
+        assert park.call_count == 0
+        assert asyncio.get_running_loop().time() - began < wide_writes.WAIT_S

@@ -32,6 +32,7 @@ class TooBusy(Exception):  # control flow, not an error
 
 async def read_snapshot(store: Executor, names: Collection[str]) -> dict[str, bytes | None]:
     """Returns the stored values of distinct keys at one instant of the call. Raises TooBusy, DHTError."""
+    await store.wide_writes.wait_for_earlier(names)
     core = core_of(store.client)
     keys = [name.encode() for name in names]
     known = store.last_read

@@ -1,0 +1,37 @@
+"""Makes a port's wide commands wait for its earlier wide MSETs of the same keys.
+
+A command is wide if it has more keys than an ordinary transaction. At the nodes, it would poll each of those keys until
+its intent is resolved, which costs many times as much as the MSET itself. Correctness does not depend on this waiting.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Collection
+
+from agi.core.dht.transactions.attempt import KEYS_MAX
+
+WAIT_S = 60.0
+"""After this long, a command goes ahead anyway."""
+
+
+class WideWrites:
+    """The wide writes that are waiting, running or resolving their intents."""
+
+    def __init__(self) -> None:
+        self._names: dict[asyncio.Future[None], set[str]] = {}
+
+    def add(self, names: set[str]) -> asyncio.Future[None]:
+        """Notes a write until the caller resolves the returned future."""
+        ended = asyncio.get_running_loop().create_future()
+        self._names[ended] = names
+        ended.add_done_callback(self._names.pop)
+        return ended
+
+    async def wait_for_earlier(self, names: Collection[str], own: asyncio.Future[None] | None = None) -> None:
+        """Waits for the writes that are noted now and have any of these keys. `own` is the caller's write."""
+        if len(names) <= KEYS_MAX:
+            return
+        earlier = [ended for ended, others in self._names.items() if ended is not own and not others.isdisjoint(names)]
+        if earlier:
+            await asyncio.wait(earlier, timeout=WAIT_S)
