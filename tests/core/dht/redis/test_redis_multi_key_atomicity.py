@@ -13,8 +13,10 @@ from cluster import Cluster
 from redis_callers import Caller
 
 from agi.core.dht.coordinator.transactions import IntentResolver
+from agi.core.dht.redis.commands.batched import ATOMIC_DELETE_BYTES_MAX
 from agi.core.dht.redis.engine import snapshots, wide_writes
 from agi.core.dht.redis.engine.executor import Executor
+from agi.core.dht.transactions.attempt import Attempt
 from agi.core.dht.types import VALUE_BYTES_MAX
 
 KEYS = "a b c d"
@@ -164,3 +166,17 @@ async def test_wide_commands_of_one_port_do_not_poll_the_keys_of_its_msets(is_fi
 
         assert park.call_count == 0
         assert asyncio.get_running_loop().time() - began < wide_writes.WAIT_S
+
+
+@pytest.mark.parametrize("excess", [0, 1])
+async def test_a_del_is_a_transaction_unless_that_would_rewrite_large_strings(excess: int) -> None:
+    async with Cluster(3) as cluster:
+        ask = Caller(await cluster.client())
+        half = ATOMIC_DELETE_BYTES_MAX // 2
+        await ask.client.put_many({"a": bytes(half), "b": bytes(half + excess)})
+
+        with patch.object(Attempt, "finish", autospec=True, side_effect=Attempt.finish) as commit:
+            assert await ask("DEL a b absent") == 2
+
+        assert commit.called == (not excess)
+        assert await ask("EXISTS a b") == 0
