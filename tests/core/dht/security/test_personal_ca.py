@@ -88,6 +88,16 @@ def test_root_creates_no_ca_that_the_owner_of_the_home_cannot_read(directory, wo
     assert cli.main(["certs", *words.split()]) == 0
 
 
+@pytest.mark.posix
+def test_root_needs_no_ca_to_show_a_file(directory, tmp_path):
+    if os.geteuid():
+        pytest.skip("needs root")
+    directory.parent.mkdir()
+    os.chown(directory.parent, 61000, -1)
+    open_authority(tmp_path / "other", personal.CLUSTER)
+    assert cli.main(["certs", "show", str(tmp_path / "other" / "ca.crt")]) == 0
+
+
 def test_a_client_creates_no_ca():
     assert personal_identity() is None
     assert not personal.home().exists()
