@@ -25,9 +25,11 @@ from typing import Any, Self, cast
 from unittest import mock
 
 import msgspec
+import pytest
 from certificates import Certificates
 from waiting import HANG_S, until
 
+from agi.core.dht import system
 from agi.core.dht.client import DHTClient, SyncDHTClient
 from agi.core.dht.config import Config, load_config
 from agi.core.dht.errors import DHTError
@@ -149,6 +151,12 @@ class Door:
             self.node.link_closed(link, error)
 
 
+def allow_open_nodes(patch: pytest.MonkeyPatch) -> None:
+    """Lets default clients use a test's plaintext nodes where the system cannot tell that these are the user's own."""
+    if not system.NAMES_TCP_USERS:
+        patch.setenv("AGI_DHT_INSECURE", "1")
+
+
 class Cluster:
     """Runs real nodes.
 
@@ -195,6 +203,7 @@ class Cluster:
         self.topology: Topology | None = None
         self._formed = formed
         self._loopback = loopback or certificates is not None
+        self._environment = pytest.MonkeyPatch()
         self._sockets = sockets
         self._patience = {"ping_interval_s": 0.05, "idle_timeout_s": 0.3} if hasty else {}
         self._settings = {
@@ -231,6 +240,8 @@ class Cluster:
         await self.stop()
 
     async def _start(self) -> None:
+        if self._loopback and self.certificates is None:
+            allow_open_nodes(self._environment)
         if self._loopback:
             for i, door in enumerate(self._doors):
                 self._seeds[i] = await self._transport(self.names[i]).listen("127.0.0.1:0", door)
@@ -243,6 +254,7 @@ class Cluster:
             await self.connected()
 
     async def stop(self) -> None:
+        self._environment.undo()
         for client in self._clients:
             await client.close()
         for wire in self._wires:

@@ -10,7 +10,7 @@ from typing import Any
 from unittest import mock
 
 import pytest
-from cluster import CLOCK, LOST, Cluster
+from cluster import CLOCK, LOST, Cluster, allow_open_nodes
 from waiting import HANG_S
 
 from agi.core.dht import ConnectFailed, DHTClient, InvalidAddress, InvalidRequest, Overloaded
@@ -163,7 +163,10 @@ async def test_one_wrong_address_does_not_prevent_connecting() -> None:
         (b"SSH-2.0-OpenSSH_9.2\r\n", True, "another service"),
     ],
 )
-async def test_other_services_are_identified_by_their_replies(answer: bytes, first: bool, message: str) -> None:
+async def test_other_services_are_identified_by_their_replies(
+    answer: bytes, first: bool, message: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    allow_open_nodes(monkeypatch)
     kind = ConnectFailed if b"node_id" in answer else InvalidAddress
     async with service(answer, first=first) as address:
         client = DHTClient()

@@ -18,6 +18,7 @@ from waiting import until
 
 from agi.core.dht.client.api.membership import host_named
 from agi.core.dht.observability.cluster_state import ClusterState, remedies
+from agi.core.dht.system import quote
 
 pytestmark = pytest.mark.usefixtures("hurried")
 SETTINGS = {**HASTY, "dht.migration.join_timeout_ms": 600_000, "dht.repair.interval_ms": 1000}
@@ -158,7 +159,7 @@ async def test_a_member_without_its_data_counts_as_dead():
         states = await client.status()
         empty = {**states["n0"], "epoch": 0, "ready": False, "serves": False, "peers": {}}
         state = ClusterState(topology, {**states, "n1": empty}, {}, "n0:7000")
-        assert next(state.advice()).endswith("agi-dht topology recover --lost n1,n2 --connect n0:7000")
+        assert next(state.advice()).endswith(f"agi-dht topology recover --lost {quote('n1,n2')} --connect n0:7000")
 
 
 async def test_a_dead_node_gets_one_line_and_a_joining_node_another():
