@@ -199,7 +199,8 @@ class Asker:
         self.hello: Hello
 
     def message(self, link: Link, message: msgspec.Struct) -> None:
-        self.heard.append(message)
+        if getattr(message, "id", 0):  # The others are notices, such as that a slow request is in progress.
+            self.heard.append(message)
 
     def link_closed(self, link: Link, error: DHTError | None) -> None:
         self.error = error
