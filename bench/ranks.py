@@ -9,6 +9,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 import contextlib
+import gc
 import importlib
 import multiprocessing
 import os
@@ -231,6 +232,7 @@ def measure(kind: type[Job], size: int, *, tls: bool) -> list[float]:
     costs = []
     together = context.Barrier(size + 1, timeout=WAIT_S)
     with _servers(kind, ports, tls=tls) as variables, contextlib.ExitStack() as stack:
+        gc.collect()  # Otherwise every rank may inherit a full collection that is about to be due.
         for rank in range(size):
             process = context.Process(target=_rank, args=(kind(rank, size, ports), variables, together))
             process.start()
