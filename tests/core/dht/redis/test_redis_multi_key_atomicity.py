@@ -168,6 +168,26 @@ async def test_wide_commands_of_one_port_do_not_poll_the_keys_of_its_msets(is_fi
         assert asyncio.get_running_loop().time() - began < wide_writes.WAIT_S
 
 
+async def test_wide_commands_do_not_fail_one_after_another_during_an_outage() -> None:
+    keys = [f"k{number}" for number in range(3 * snapshots.KEYS_MAX)]
+    mset = " ".join(["MSET", *(f"{key} v" for key in keys)])
+    loop = asyncio.get_running_loop()
+    async with Cluster(3) as cluster:
+        ask = Caller(await cluster.client())
+        await ask(mset)
+        await cluster.down(1)
+        await cluster.down(2)
+
+        async def time_to_fail(*commands: str) -> float:
+            began = loop.time()
+            replies = await asyncio.gather(*map(ask, commands), return_exceptions=True)
+            assert all(isinstance(reply, Exception) for reply in replies)
+            return loop.time() - began
+
+        alone = await time_to_fail(mset)
+        assert await time_to_fail(*[mset] * 20, " ".join(["MGET", *keys])) < 3 * alone
+
+
 @pytest.mark.parametrize("excess", [0, 1])
 async def test_a_del_is_a_transaction_unless_that_would_rewrite_large_strings(excess: int) -> None:
     async with Cluster(3) as cluster:

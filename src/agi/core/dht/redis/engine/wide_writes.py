@@ -22,11 +22,16 @@ class WideWrites:
         self._names: dict[asyncio.Future[None], set[str]] = {}
 
     def add(self, names: set[str]) -> asyncio.Future[None]:
-        """Notes a write until the caller resolves the returned future."""
+        """Notes a write until the caller cancels the returned future."""
         ended = asyncio.get_running_loop().create_future()
         self._names[ended] = names
         ended.add_done_callback(self._names.pop)
         return ended
+
+    def release_all(self) -> None:
+        """Lets every waiting command go ahead. During an outage they would otherwise fail one after another."""
+        for ended in self._names:
+            ended.cancel()
 
     async def wait_for_earlier(self, names: Collection[str], own: asyncio.Future[None] | None = None) -> None:
         """Waits for the writes that are noted now and have any of these keys. `own` is the caller's write."""
