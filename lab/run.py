@@ -8,7 +8,7 @@
 
 Each seed runs these clusters: the main workload (lab/seed.py), the swarm (lab/swarm/), and from lab/workloads/ a
 bootstrap, transactions, one-round commits, a job queue, submitted jobs, graphs of jobs, maps, a queue program,
-searches, snapshots and uploads.
+routes, searches, snapshots and uploads.
 The exit code is 1 if a seed failed, or if a fault that the run must cover never occurred.
 """
 
