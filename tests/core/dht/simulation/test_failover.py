@@ -27,6 +27,7 @@ DIAGONAL = [(row, FAULTS[index % len(FAULTS)], (3, 8)[index // len(FAULTS) % 2])
     [
         *(pytest.param(*cell, marks=pytest.mark.smoke) for cell in FAST),
         *(cell for cell in DIAGONAL if cell not in FAST),
+        ("search", "hung", 3),  # Opening a collection takes several requests, and each can meet the node.
     ],
 )
 def test_the_failure_of_one_node_fails_no_call(row, fault, nodes):
