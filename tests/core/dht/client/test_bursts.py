@@ -9,7 +9,7 @@ from unittest import mock
 
 import pytest
 from cluster import LOST, Cluster
-from waiting import HANG_S, blocking_until
+from waiting import HANG_S, blocking_until, until
 
 from agi.core.dht import ClientClosed, DHTError, NewItem, Overloaded, SyncDHTClient, TimedOut
 from agi.core.dht.client.api.transactions import ThreadTurn
@@ -94,6 +94,15 @@ async def test_a_burst_waits_and_succeeds(client, kind, call, timeout):
     assert load_of(client, kind) == (2, CALLS - 2)
     await asyncio.gather(*tasks)
     assert_nothing_is_left(client, kind)
+
+
+async def test_opening_a_collection_takes_the_turn_of_a_search(client):
+    await client.collection("item:", dims=2)
+    tasks = await start_burst(partial(client.collection, "item:"))
+
+    await until(lambda: load_of(client, Kind.SEARCH)[1] > CALLS // 2)
+    await asyncio.gather(*tasks)
+    assert_nothing_is_left(client, Kind.SEARCH)
 
 
 async def test_the_default_timeout_starts_with_the_turn(cluster, call, monkeypatch):
