@@ -126,9 +126,14 @@ async def test_an_interval_store_syncs_when_written_and_fails_when_that_fails(tm
 
 
 class Full(Broken):
-    """A database whose syncs find the disk full."""
+    """A database whose syncs find the disk full, but not before `may_fail` is set."""
+
+    def __init__(self, db: Any) -> None:
+        super().__init__(db)
+        self.may_fail = threading.Event()
 
     def flush_wal(self, sync: bool) -> None:
+        self.may_fail.wait(HANG_S)
         raise Exception("IO error: No space left on device: While fdatasync: 000004.log: No space left on device")
 
 
@@ -161,6 +166,7 @@ async def test_writes_dropped_by_a_network_file_system_are_rewritten(
         if found_by == "a write":
             store._supervisor.note_failed_write(Exception("IO error: No space left on device"))
         assert store._supervisor.engine is engine
+        engine.db.may_fail.set()
         await until(lambda: store._supervisor.engine is not engine and not store.stuck(), "the store goes on by itself")
         del kept[b"key:000001"]
         kept |= changes
