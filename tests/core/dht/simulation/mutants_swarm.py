@@ -22,7 +22,7 @@ from agi.core.dht.watch import reassembly
 from lab.swarm import features, incidents, keys
 from lab.swarm.incidents import IncidentPlan
 from lab.swarm.queue_backups import dump_queue
-from lab.swarm.run import run_swarm
+from lab.swarm.run import Calm, run_swarm
 
 SEEDS_MAX = 400
 
@@ -71,6 +71,8 @@ MUTANTS = {
     roles_assumed_current: (keys.reconnect, keys.get),
 }
 """Each mutant, with the calls that expose it. The test suite mixes only those, which takes far fewer seeds."""
+PROFILES = {roles_assumed_current: Calm.GROWING}
+"""The profiles of the mutants that only one kind of cluster exposes."""
 
 
 def unfolded_trees_saved():
@@ -155,7 +157,7 @@ def main():
     """Prints how many seeds of the whole mix each mutant takes."""
     reports = []
     for mutant in MUTANTS:
-        report = hunt(mutant)
+        report = hunt(mutant, profile=PROFILES.get(mutant))
         reports.append(report)
         caught = "MISSED" if report is None else f"seed {report.seed}: {str(report.findings[0])[:150]}"
         print(f"{mutant.__name__:26} {caught}", flush=True)

@@ -10,7 +10,7 @@ import re
 from pathlib import Path
 
 import pytest
-from mutants_swarm import CHECKED, MUTANTS, NEEDED_CONSTANTS, hunt
+from mutants_swarm import CHECKED, MUTANTS, NEEDED_CONSTANTS, PROFILES, hunt
 
 import agi.core.dht
 from agi.core.dht import client
@@ -56,7 +56,7 @@ def test_a_seed_replays():
 @pytest.mark.timeout(1200)
 @pytest.mark.parametrize("mutant", MUTANTS)
 def test_a_mutant_is_caught(mutant):
-    assert hunt(mutant, kinds=MUTANTS[mutant]) is not None
+    assert hunt(mutant, kinds=MUTANTS[mutant], profile=PROFILES.get(mutant)) is not None
 
 
 @pytest.mark.long
