@@ -302,6 +302,7 @@ async def test_interval_syncs_continue_after_the_queue_was_full(
         await asyncio.sleep(0.05)  # Several intervals pass in which the queue is full.
         slow.go.set()
         await until(lambda: slow.syncs == 3, "the write was synced at an interval")
+        await until(lambda: len(ended) == 2, "the loop has heard of both syncs")
         assert ended == [None, None]
         engine.db = slow._db
 
