@@ -107,6 +107,11 @@ class LineTracer:
         sys.monitoring.restart_events()
         return ran
 
+    def stop(self):
+        """Removes the callbacks, which would fail once the interpreter's exit has cleared this module."""
+        for event in sys.monitoring.events.PY_START, sys.monitoring.events.LINE:
+            sys.monitoring.register_callback(sys.monitoring.PROFILER_ID, event, None)
+
 
 class Recorder:
     """Measures each test with its fixtures in the worker, and writes the list in the main process."""
@@ -137,6 +142,7 @@ class Recorder:
             self._measured[report.nodeid] = Measurement(cost_s, int.from_bytes(zlib.decompress(bitmap)), is_smoke)
 
     def pytest_sessionfinish(self, session):
+        self._tracer.stop()
         if hasattr(session.config, "workerinput"):
             return
         write_slow_tests(self._measured)
