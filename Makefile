@@ -233,10 +233,10 @@ write = @text=$$($(BIN)/python $2) && printf '%s\n' "$$text" >$1
 generate: proto  ## regenerate the gRPC code, the blocking client, dashboards and reference pages
 	@$(BIN)/python scripts/sync_docstrings.py
 	@$(BIN)/python scripts/dashboards.py configs/monitoring/grafana
-	$(call write,docs/configuration.md,-m agi.core.dht.config docs)
+	$(call write,docs/reference/configuration.md,-m agi.core.dht.config docs)
 	$(call write,configs/dht_config.yaml,-m agi.core.dht.config example)
-	$(call write,docs/errors.md,scripts/error_catalogue.py)
-	$(call write,docs/limits.md,scripts/limits_page.py)
+	$(call write,docs/reference/errors.md,scripts/error_catalogue.py)
+	$(call write,docs/reference/limits.md,scripts/limits_page.py)
 
 proto: $(STAMP)  ## regenerate the gRPC code from dht.proto
 	@scripts/make_proto --write "$(BIN)"

@@ -49,5 +49,7 @@ if __name__ == "__main__":
     try:
         sys.exit(launch("bench", PROGRAMS))
     except ModuleNotFoundError as error:
-        error.add_note("docs/benchmarks.md, under 'Running the benchmarks', names the environment of each benchmark.")
+        error.add_note(
+            "docs/reference/benchmarks.md, under 'Running the benchmarks', names the environment of each benchmark."
+        )
         raise

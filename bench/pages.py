@@ -18,7 +18,7 @@ from bench.machine import provenance
 
 ROOT = Path(__file__).parents[1]
 BLOCK = re.compile(r"<!-- figures: ([\w-]+) -->\n(.*?)<!-- /figures -->", re.DOTALL)
-PLOTS = "docs/benchmarks"
+PLOTS = "docs/reference/benchmarks"
 
 
 def add_option(parser: argparse.ArgumentParser) -> None:

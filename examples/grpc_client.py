@@ -14,7 +14,7 @@ import grpc
 from dht_pb2_grpc import DHTStub
 
 CONFLICT = 43
-"""The error codes are listed in docs/errors.md."""
+"""The error codes are listed in docs/reference/errors.md."""
 
 
 def main(address: str) -> None:

@@ -70,7 +70,7 @@ CLUSTER = {
         Chart("Latency, p99", "s", {p99("dht_client_operation_duration", "operation"): "{{operation}}"},
               "Latency as seen by the caller, including retries."),
         Chart("Error rate", "ops", {rate("dht_client_errors", "error"): "{{error}}"},
-              "docs/errors.md describes each error."),
+              "docs/reference/errors.md describes each error."),
     ],
     "Sources of latency": [
         Chart("Wait for disk reads, p99", "s",

@@ -33,7 +33,7 @@ def linked_files(root: Path) -> set[str]:
     """Returns the paths of the files outside docs/ and src/ that the pages link to, directly or through each other."""
     root = root.resolve()
     found: set[str] = set()
-    pending = list(root.glob("docs/*.md"))
+    pending = list(root.glob("docs/**/*.md"))
     while pending:
         page = pending.pop()
         for _, link in _LINK.findall(page.read_text(encoding="utf-8")):
@@ -67,7 +67,7 @@ class Contents(BuildHookInterface[Any]):
 
     def initialize(self, version: str, build_data: dict[str, Any]) -> None:
         if version != "editable":  # There the pages are read where they lie.
-            pages = Path(self.root, "docs").glob("*.md")
-            build_data["force_include"].update({str(page): f"agi/core/dht/docs/{page.name}" for page in pages})
+            for page in Path(self.root).glob("docs/**/*.md"):
+                build_data["force_include"][str(page)] = f"agi/core/dht/{page.relative_to(self.root).as_posix()}"
             for path in linked_files(Path(self.root)):
                 build_data["force_include"][str(Path(self.root, path))] = f"agi/core/dht/docs/repository/{path}"

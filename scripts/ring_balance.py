@@ -1,4 +1,4 @@
-"""Measures how evenly the ring distributes keys, for the tables in docs/ring.md.
+"""Measures how evenly the ring distributes keys, for the tables in design/ring.md.
 
 .venv/bin/python scripts/ring_balance.py            the balance table (exact, the same on every machine)
 .venv/bin/python scripts/ring_balance.py --time     build and lookup times on this machine

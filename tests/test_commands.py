@@ -30,7 +30,7 @@ def test_a_program_shows_its_options(package, name):
     command = [sys.executable, "-m", package, name, "--help"]
     ended = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=120)
     if name in LIBRARIES and ended.returncode:
-        assert f"No module named '{LIBRARIES[name]}'\ndocs/benchmarks.md" in ended.stderr
+        assert f"No module named '{LIBRARIES[name]}'\ndocs/reference/benchmarks.md" in ended.stderr
     else:
         assert (ended.returncode, ended.stdout[:7]) == (0, "usage: "), ended.stderr
 
@@ -71,7 +71,7 @@ def test_every_command_that_is_named_exists():
     known = {f"make {target}" for rule in rules for target in rule.split()}
     known |= {f"python -m {package} {name}" for package, name in PROGRAMS}
     paths = [*ROOT.glob("*.md"), ROOT / "pyproject.toml"]
-    for top in ("docs", "src", "lab", "bench", "scripts", "tests", ".github"):
+    for top in ("docs", "design", "src", "lab", "bench", "scripts", "tests", ".github"):
         paths += [path for path in (ROOT / top).rglob("*") if path.suffix in (".md", ".py", ".yml")]
     command = re.compile(r"(?:`|^ {4}|run: )(make [a-z][a-z-]*|python -m (?:lab|bench) [a-z][a-z-]*)", re.M)
 

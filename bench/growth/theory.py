@@ -28,7 +28,7 @@ TAIL_TOLERANCE = 2.0
 """The allowed rise of the strain: for costs, and for p99s and starts, which scatter more."""
 
 BOUNDED_BYTES = (64 + 24) << 20
-"""The default caches and write buffers of RocksDB (docs/limits.md)."""
+"""The default caches and write buffers of RocksDB (docs/reference/limits.md)."""
 ENTRY_BYTES = 210
 TREE_BYTES = 2
 """The memory of a cached record besides its bytes, and of a key in the Merkle trees."""

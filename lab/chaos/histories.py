@@ -5,7 +5,7 @@ linearizable reads and writes, and deletes. Holder processes take locks and writ
 (lab/chaos/holder.py).
 
 All processes record CLOCK_MONOTONIC before and after each call, so their histories can be merged. On equal times, an
-invocation sorts before a completion, which can hide a violation but never invents one (docs/histories.md).
+invocation sorts before a completion, which can hide a violation but never invents one (design/histories.md).
 """
 
 from __future__ import annotations

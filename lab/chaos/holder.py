@@ -4,7 +4,7 @@ It is a separate process so that it can be frozen for longer than its lease, at 
 checking the lock and writing, or while waiting for the lock. It writes with its fencing token whether or not it still
 holds the lock, sometimes long after releasing it, so only the fence on the key can stop a late write.
 
-It records all operations in its own history file (docs/histories.md). If it is killed, the in-flight operation has no
+It records all operations in its own history file (design/histories.md). If it is killed, the in-flight operation has no
 completion there.
 
 It reports the lock that it holds on stdout, as JSON lines: {"holds": "lock-0"} or {"holds": null}. When stdin closes,

@@ -125,7 +125,7 @@ def cost_of(operation: str, nodes: int, kinds: Counter[str] | None = None) -> Co
 
 
 def table() -> str:
-    """Returns the table of docs/design-client.md."""
+    """Returns the table of design/client.md."""
     lines = [
         "| operation | messages, 1 node | syncs, 1 node | messages, 3 nodes | syncs, 3 nodes |",
         "|---|--:|--:|--:|--:|",

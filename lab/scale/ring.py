@@ -37,7 +37,7 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True)
 class Shape:
-    """How keys are spread over the nodes. docs/configuration.md describes each setting."""
+    """How keys are spread over the nodes. docs/reference/configuration.md describes each setting."""
 
     factor: int = 3
     virtual_nodes: int = 150

@@ -6,7 +6,7 @@
 
 lab/scale/members.py measures detection time, gossip, traffic and stalls in virtual time, so a seed gives the same
 results on every machine. lab/scale/ring.py measures the ring and the topology, and its timings depend on the machine.
-docs/growth.md describes the method.
+docs/reference/growth.md describes the method.
 """
 
 from __future__ import annotations

@@ -14,7 +14,7 @@ _MENTION = re.compile(
     r"^>>> .*(?:\n.+)*|(?<=\n\n)(?: {4}.*\n?)+"  # an example, which stays as it is
     rf"|`?\b(?P<error>{'|'.join(_ERRORS)})\b(?![.(]\w)`?"
     r"|`[^`]+`"
-    r"|\bdocs/(?P<page>[\w-]+\.md(?:#[\w-]+)?)",
+    r"|\bdocs/(?P<page>[\w/-]+\.md(?:#[\w-]+)?)",
     re.M,
 )
 

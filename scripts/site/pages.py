@@ -1,7 +1,7 @@
 """MkDocs hooks that turn the repository's Markdown files into the site.
 
 The pages are written for the repository, so the site adapts to them. Its navigation is docs/index.md, a file that a
-page links to outside docs/ becomes a page too, and each public module in docs/api.md gets a reference page.
+page links to outside docs/ becomes a page too, and each public module in docs/reference/api.md gets a reference page.
 """
 
 from __future__ import annotations
@@ -31,6 +31,7 @@ _LISTED = re.compile(r"^\| \[([^\]]+)\]\(([^)]+\.md)\)", re.M)
 _MODULE_ROW = re.compile(rf"^\| `({PACKAGE}[\w.]*)` \|(.*)\|$", re.M)
 _NAME = re.compile(r"(?<!\[)`([\w.]+)`")
 _LANGUAGES = {".py": "python", ".js": "javascript", ".sh": "bash", ".proto": "protobuf", ".yml": "yaml"}
+_API = "reference/api.md"
 _MERMAID = "assets/mermaid/mermaid.min.js"
 
 _Menu: TypeAlias = list[dict[str, "str | _Menu"]]
@@ -39,7 +40,7 @@ _Menu: TypeAlias = list[dict[str, "str | _Menu"]]
 _origins: dict[str, str] = {}
 """For each page that was written by hand, its path in the repository."""
 _targets: dict[str, str] = {}
-"""For each name that docs/api.md may mention, its identifier in the reference."""
+"""For each name that docs/reference/api.md may mention, its identifier in the reference."""
 
 
 def _outside_code(text: str, change: Callable[[str], str]) -> str:
@@ -139,8 +140,8 @@ def _navigation(text: str, api: _Menu, level: int = 2) -> _Menu:
     own, *sections = text.split(f"\n{'#' * level} ")
     listed = {title: _uri(_resolve("docs/index.md", link)) for title, link in _LISTED.findall(own)}
     return [
-        *({title: uri} for title, uri in listed.items() if uri != "api.md"),
-        *({title: api} for title, uri in listed.items() if uri == "api.md"),
+        *({title: uri} for title, uri in listed.items() if uri != _API),
+        *({title: api} for title, uri in listed.items() if uri == _API),
         *({section.partition("\n")[0]: _navigation(section, api, level + 1)} for section in sections),
     ]
 
@@ -151,7 +152,7 @@ def on_files(files: Files, config: MkDocsConfig) -> Files:
 
     for uri, page in list(_linked_pages(files)):
         add(uri, page)
-    reference = list(_reference((ROOT / "docs/api.md").read_text(encoding="utf-8")))
+    reference = list(_reference((ROOT / "docs/reference/api.md").read_text(encoding="utf-8")))
     for _, uri, page in reference:
         add(uri, page)
     mermaid = Path(sys.prefix, "mermaid/package")
@@ -159,7 +160,7 @@ def on_files(files: Files, config: MkDocsConfig) -> Files:
     add("assets/mermaid/LICENSE", (mermaid / "LICENSE").read_bytes())
     add("assets/site.css", Path(__file__).with_name("site.css").read_bytes())
 
-    api: _Menu = [{"Overview": "api.md"}, *({title: uri} for title, uri, _ in reference)]
+    api: _Menu = [{"Overview": _API}, *({title: uri} for title, uri, _ in reference)]
     config.nav = [{"Home": "index.md"}, *_navigation((ROOT / "docs/index.md").read_text(encoding="utf-8"), api)]
     return files
 
@@ -179,7 +180,7 @@ def on_page_markdown(markdown: str, page: Page, **_: object) -> str:
     if uri.startswith("repository/") and not _origins[uri].endswith(".md") and (ROOT / _origins[uri]).is_file():
         return markdown
     markdown = _outside_code(markdown, lambda text: _LINK.sub(moved, text))
-    if uri == "api.md":
+    if uri == _API:
         return _outside_code(markdown, lambda text: _NAME.sub(linked, text))
     # The second word of such a fence is for the tests, and would keep the block from being recognized.
     return re.sub(r"^(```\w+) \w+$", r"\1", markdown, flags=re.M)

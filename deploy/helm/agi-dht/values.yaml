@@ -21,7 +21,7 @@ backup:
   keep: 14
   resources: {}  # empty means the nodes' `resources`
   identity: ""  # with `certs`: a Secret whose key identity.pem is an admin's identity file
-# Other settings from docs/configuration.md, such as DHT_REPLICATION_FACTOR: 5
+# Other settings from docs/reference/configuration.md, such as DHT_REPLICATION_FACTOR: 5
 settings: {}
 # Let Kubernetes choose the pods' user and groups. This always applies on OpenShift.
 anyUser: false

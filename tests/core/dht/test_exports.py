@@ -16,7 +16,7 @@ import pytest
 import agi.core.dht as dht
 from agi.core.dht.cli.api_reference import is_internal
 
-API = (Path(__file__).parents[3] / "docs/api.md").read_text("utf-8")
+API = (Path(__file__).parents[3] / "docs/reference/api.md").read_text("utf-8")
 MODULES = re.findall(r"^\| `(agi\.core\.dht[\w.]*)` \|", API, re.M)
 """The public modules."""
 WITH_CLIENTS = ["agi.core.dht", "agi.core.dht.results", "agi.core.dht.cognitive"]

@@ -15,7 +15,7 @@ from agi.core.dht.protocol import space
 from agi.core.dht.storage import reserve
 
 ROOT = Path(__file__).parents[3]
-PAGES = [*ROOT.glob("*.md"), *sorted((ROOT / "docs").rglob("*.md"))]
+PAGES = [*ROOT.glob("*.md"), *sorted([*ROOT.glob("docs/**/*.md"), *ROOT.glob("design/*.md")])]
 CODE = [
     path
     for folder in ("src", "lab", "tests", "bench", "examples", "scripts")
@@ -45,7 +45,7 @@ def _lines(paths: list[Path], pattern: re.Pattern[str]) -> Iterator[tuple[str, s
 
 
 def test_every_cited_rule_is_in_the_rule_book() -> None:
-    page = (ROOT / "docs/protocol.md").read_text(encoding="utf-8")
+    page = (ROOT / "design/protocol.md").read_text(encoding="utf-8")
     known = set(re.findall(r"^- \*\*([A-Z]\d+)\.\*\*", page, re.M))
     assert set(re.findall(r"^\| \[([A-Z])\]", page, re.M)) == {rule[0] for rule in known}, "the table lists each group"
     assert all(RULE.fullmatch(rule) for rule in known), "RULE matches citations of each group"
@@ -63,7 +63,7 @@ def test_prose_uses_plain_words() -> None:
 
 def test_the_page_of_limits_is_current() -> None:
     written = runpy.run_path(str(ROOT / "scripts/limits_page.py"))["PAGE"]
-    assert (ROOT / "docs/limits.md").read_text(encoding="utf-8") == written, "change scripts/limits_page.py"
+    assert (ROOT / "docs/reference/limits.md").read_text(encoding="utf-8") == written, "change scripts/limits_page.py"
 
 
 def test_the_guide_to_full_disks_has_the_sizes_of_the_code() -> None:
@@ -97,7 +97,7 @@ def test_pages_that_the_code_names_exist() -> None:
     settings = [
         path for folder in ("configs", "deploy", "docker") for path in (ROOT / folder).rglob("*") if path.is_file()
     ]
-    named = list(_lines([*CODE, *settings], re.compile(r"\bdocs/[\w/-]+\.md(?:#[\w-]+)?")))
+    named = list(_lines([*CODE, *settings], re.compile(r"\b(?:docs|design)/[\w/-]+\.md(?:#[\w-]+)?")))
     assert len(named) > 20, "the pattern finds names"
     for place, target in named:
         path, _, anchor = target.partition("#")

@@ -46,7 +46,10 @@ def _classes() -> Iterator[ast.ClassDef]:
 
 def test_architecture_doc_cites_existing_functions() -> None:
     known = {f"{node.name}.{getattr(part, 'name', '')}" for node in _classes() for part in node.body}
-    pages = [ROOT / "ARCHITECTURE.md", *(ROOT / "docs").glob("design-*.md")]
+    pages = [
+        ROOT / "ARCHITECTURE.md",
+        *(ROOT / f"design/{name}.md" for name in ("adapters", "client", "node", "owners")),
+    ]
     text = "".join(page.read_text(encoding="utf-8") for page in pages)
     named = set(re.findall(r"`([A-Z]\w+\.\w+)`", text))
     assert named

@@ -1,4 +1,4 @@
-"""Applications written for the AGI-HPC compatibility API (docs/agi-hpc.md)."""
+"""Applications written for the AGI-HPC compatibility API (docs/reference/agi-hpc.md)."""
 
 from __future__ import annotations
 

@@ -470,9 +470,9 @@ def test_the_documentation_gets_the_fastest_peer_and_refuses_a_partial_run(tmp_p
     assert "| operations per second | 100 | 100 | 100 |\n| relative to etcd | 0.40 | 0.40 | 0.40 |" in headline
     assert "| relative to Redis Cluster | 0.50 | 0.50 | 0.50 |\n| relative to Tarantool | 1.0 |" in headline
     assert "| NATS JetStream KV | 2.0 (0.50 to 8.0) | 10 (10 to 10) | 10 (10 to 10) | - | - | 10 + 5.0 |" in peers
-    assert "(docs/benchmarks/callers.svg)" in peers
+    assert "(docs/reference/benchmarks/callers.svg)" in peers
     assert MEASURED in peers
-    assert 'id="callers-etcd"' in (tmp_path / "docs/benchmarks/callers.svg").read_text()
+    assert 'id="callers-etcd"' in (tmp_path / "docs/reference/benchmarks/callers.svg").read_text()
     found.peers["tarantool-write"].cells[report.MIXED[0]].pop()
     with pytest.raises(ValueError, match="too few of tarantool-write"):
         summary.write(found, tmp_path)

@@ -287,7 +287,7 @@ def test_the_documentation_gets_the_resources_per_node_and_the_cost_per_call(tmp
     assert "| 100,000 | 87 MiB | 9.54 MiB | 100 bytes | 0.43 | 1.5 s |" in said
     assert "| put, all keys in use | 100 | 250 |" in said
     assert said.count("version 1.2.3") == 2
-    assert "growth-nodes-3" in _series(tmp_path / "docs/benchmarks/growth.svg")
+    assert "growth-nodes-3" in _series(tmp_path / "docs/reference/benchmarks/growth.svg")
     del results.dimensions["memory"]
     with pytest.raises(ValueError, match="got no memory"):
         summary.write(results, tmp_path)

@@ -15,7 +15,7 @@ import pytest
 from agi.core import dht
 from agi.core.dht import DHTClient, SyncDHTClient, cognitive
 from agi.core.dht.cli import main
-from agi.core.dht.cli.commands.docs import described, pages, replace_links_with_commands
+from agi.core.dht.cli.commands.docs import described, origin_of, pages, replace_links_with_commands
 
 ROOT = Path(__file__).parents[4]
 command = importlib.import_module("agi.core.dht.cli.commands.docs")
@@ -61,9 +61,7 @@ def test_unknown_page_is_a_usage_error(capfdbinary):
 
 def _follow_every_link(capfdbinary):
     """Runs the commands that a terminal shows in place of links."""
-    shown = "".join(
-        replace_links_with_commands(path.read_text("utf-8"), f"docs/{path.name}") for path in pages().values()
-    )
+    shown = "".join(replace_links_with_commands(path.read_text("utf-8"), origin_of(path)) for path in pages().values())
     names = {shlex.split(name)[0].partition("#")[0] for name in re.findall(r" \(`agi-dht docs (\S+)`\)", shown)}
     assert {"locks", "ARCHITECTURE.md", "examples/grpc_client.py", "src/agi/core/dht/proto/dht.proto"} <= names
     for name in sorted(names):
@@ -141,7 +139,7 @@ def test_the_api_page_lists_each_client_call_under_one_task():
     tasks = pages()["api"].read_text("utf-8").partition("## Effects on your process")[0]
     listed = re.findall(r"`(\w+)`", " ".join(re.findall(r"^\|[^|]+\|([^|]+)\|", tasks, re.M)))
     calls = {name for kind in (DHTClient, SyncDHTClient) for name, _ in inspect.getmembers(kind, inspect.isroutine)}
-    assert sorted(listed) == sorted(name for name in calls if not name.startswith("_")), "update docs/api.md"
+    assert sorted(listed) == sorted(name for name in calls if not name.startswith("_")), "update docs/reference/api.md"
 
 
 def test_messages_name_pages_that_exist(capfdbinary):
@@ -164,5 +162,5 @@ def test_an_installed_package_includes_the_pages_and_what_they_link_to(tmp_path,
     package = tmp_path / "installed/agi/core/dht"
     monkeypatch.setattr(command, "_PACKAGE", package)
     monkeypatch.setattr(command, "_PLACES", (package / "docs", tmp_path / "no-checkout/docs"))
-    assert set(pages()) == {path.stem for path in (ROOT / "docs").glob("*.md")}
+    assert set(pages()) == {path.stem for path in (ROOT / "docs").rglob("*.md")}
     _follow_every_link(capfdbinary)

@@ -15,7 +15,7 @@ from agi.core.dht.cli.app import app
 from agi.core.dht.runtime.entry_point import count_options
 
 ROOT = Path(__file__).parents[4]
-PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]
+PAGES = [ROOT / "README.md", *sorted([*ROOT.glob("docs/**/*.md"), *ROOT.glob("design/*.md")])]
 COMMAND = re.compile(r"^    +(?:\$ )?agi-dht ([a-z][^\[\n]*)$", re.MULTILINE)
 """A line with brackets is a synopsis."""
 

@@ -1,4 +1,4 @@
-"""Plain use of the client changes nothing in its process. docs/api.md lists what other calls change."""
+"""Plain use of the client changes nothing in its process. docs/reference/api.md lists what other calls change."""
 
 from __future__ import annotations
 

@@ -650,7 +650,7 @@ def test_describe_shows_derived_values_and_masks_passwords() -> None:
 
 @pytest.mark.real_time
 @pytest.mark.parametrize(
-    ("what", "path"), [("docs", "docs/configuration.md"), ("example", "configs/dht_config.yaml")], ids=str
+    ("what", "path"), [("docs", "docs/reference/configuration.md"), ("example", "configs/dht_config.yaml")], ids=str
 )
 def test_generated_documents_are_current(what: str, path: str) -> None:
     command = [sys.executable, "-m", "agi.core.dht.config", what]

@@ -1,4 +1,4 @@
-"""The entry stores that applications use without a node (docs/agi-hpc.md)."""
+"""The entry stores that applications use without a node (docs/reference/agi-hpc.md)."""
 
 from __future__ import annotations
 

@@ -1,5 +1,5 @@
 """Replaces the simulated DHT in a source tree like AGI-HPC's with this package, using the commands in
-docs/agi-hpc.md."""
+docs/reference/agi-hpc.md."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ def test_the_package_replaces_the_simulation(tree: Path) -> None:
     simulated = run(tree, *program)
     assert "No module named 'agi.core.dht.server'" in simulated.stderr, "the tree hides the installed package"
 
-    page = (ROOT / "docs/agi-hpc.md").read_text("utf-8")
+    page = (ROOT / "docs/reference/agi-hpc.md").read_text("utf-8")
     install, *replace = re.findall(r"^ {4}(\S.*)$", page.partition("## API differences")[0], re.M)
     assert install == 'pip install "$DHT[dht]"'
     assert len(replace) == 2

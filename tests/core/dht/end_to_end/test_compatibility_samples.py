@@ -1,4 +1,4 @@
-"""Programs that use the AGI-HPC compatibility API (docs/agi-hpc.md), on real nodes in this process."""
+"""Programs that use the AGI-HPC compatibility API (docs/reference/agi-hpc.md), on real nodes in this process."""
 
 from __future__ import annotations
 

@@ -19,7 +19,7 @@ from agi.core.dht.local import LocalCluster
 pytestmark = pytest.mark.heavy
 
 REPOSITORY = Path(__file__).parents[4]
-PAGES = [REPOSITORY / "README.md", *sorted((REPOSITORY / "docs").glob("*.md"))]
+PAGES = [REPOSITORY / "README.md", *sorted([*REPOSITORY.glob("docs/**/*.md"), *REPOSITORY.glob("design/*.md")])]
 PAGES.remove(REPOSITORY / "docs/integrations.md")  # `make test-frameworks` has what these two pages import.
 PAGES.remove(REPOSITORY / "docs/files.md")
 SERVER = "localhost:7000"
@@ -106,7 +106,7 @@ def test_documented_programs_run_in_order_twice(
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("name", ["quickstart", "local-mode", "cli", "consensus", "locks", "security"])
+@pytest.mark.parametrize("name", ["quickstart", "local-mode", "reference/cli", "consensus", "locks", "security"])
 def test_documented_commands_run_in_sequence(
     name: str, cluster: LocalCluster, request: pytest.FixtureRequest, tmp_path: Path
 ) -> None:

@@ -29,7 +29,7 @@ from lab.scale.results import Scale, ScaleResult
 from lab.scale.ring import RingResults, Shape, measure_ring
 
 SIZES = [10, 40]
-DOCS = Path(__file__).parents[4] / "docs"
+DESIGN = Path(__file__).parents[4] / "design"
 SVG = "{http://www.w3.org/2000/svg}"
 
 
@@ -144,7 +144,7 @@ def test_rates_are_per_member_of_a_kind_and_per_hour() -> None:
 @pytest.mark.parametrize("members", [10, 100])
 def test_a_ring_is_as_even_as_documented_and_a_join_moves_its_share(quick: None, members: int) -> None:
     found = measure_ring(members, Shape())
-    row = re.search(rf"^\| {members} \| 150 \| xxh3 \|(.*)\|$", (DOCS / "ring.md").read_text(), re.MULTILINE)
+    row = re.search(rf"^\| {members} \| 150 \| xxh3 \|(.*)\|$", (DESIGN / "ring.md").read_text(), re.MULTILINE)
     assert row is not None
     worst = [float(cell) for cell in re.findall(r"worst ([\d.]+)", row[1])]
     assert worst[1] < found.primary_min < 1 < found.primary_max < worst[0]

@@ -1,4 +1,4 @@
-"""The statements of docs/redis.md and docs/redis-commands.md that no other test checks, and the port's limits."""
+"""The statements of the manual's two pages on Redis that no other test checks, and the port's limits."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ from agi.core.dht.redis.resp.parser import Parser, ProtocolError
 from agi.core.dht.redis.resp.replies import NO_LIST, RedisError, encode
 
 YEAR_S = 31_557_600
-PAGE = Path(__file__).parents[4] / "docs" / "redis-commands.md"
+PAGE = Path(__file__).parents[4] / "docs/reference/redis-commands.md"
 
 
 def test_docs_list_the_supported_commands() -> None:

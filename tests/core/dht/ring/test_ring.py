@@ -53,7 +53,7 @@ weights = st.sampled_from([0.01, 0.5, 1.0, 1.7, 3.0])
 
 
 def brute_force(nodes: list[Node], algorithm: str, key: bytes, count: int) -> list[str]:
-    """Follows the rules of docs/ring.md as literally as possible."""
+    """Follows the rules of design/ring.md as literally as possible."""
 
     def digest(data: bytes) -> int:
         raw = hashlib.md5(data).digest() if algorithm == "md5" else xxhash.xxh3_64(data).digest()
@@ -313,7 +313,7 @@ def test_vnode_count_follows_weight_and_virtual_nodes(virtual_nodes: int, weight
 @pytest.mark.heavy
 def test_documented_balance_is_current() -> None:
     table = list(runpy.run_path(str(REPOSITORY / "scripts/ring_balance.py"))["balance"]())
-    documented = (REPOSITORY / "docs/ring.md").read_text().split("<!-- balance -->")[1].split("<!-- /balance -->")[0]
+    documented = (REPOSITORY / "design/ring.md").read_text().split("<!-- balance -->")[1].split("<!-- /balance -->")[0]
     assert documented.split("\n")[1:-1] == table
     ten = table[4]
     hundred = table[-2]

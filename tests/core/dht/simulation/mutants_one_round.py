@@ -1,4 +1,4 @@
-"""Mutants of the one-round commit. Each breaks a rule in docs/protocol.md, and a scenario or the model catches it."""
+"""Mutants of the one-round commit. Each breaks a rule in design/protocol.md, and a scenario or the model catches it."""
 
 from __future__ import annotations
 

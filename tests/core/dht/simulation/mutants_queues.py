@@ -1,4 +1,4 @@
-"""Job queue mutants. Each breaks one of the rules Q1 to Q20 (docs/protocol.md), and must be caught.
+"""Job queue mutants. Each breaks one of the rules Q1 to Q20 (design/protocol.md), and must be caught.
 
 A model (queue_model.py) catches the bugs in the head record. Those in producers and workers need a simulated cluster or
 a small real one.

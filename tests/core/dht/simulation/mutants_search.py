@@ -1,4 +1,4 @@
-"""Vector search mutants. Each breaks one of the rules M1 to M13 (docs/protocol.md), and a test catches it."""
+"""Vector search mutants. Each breaks one of the rules M1 to M13 (design/protocol.md), and a test catches it."""
 
 from __future__ import annotations
 

@@ -27,7 +27,7 @@ def count_messages(cluster: Cluster) -> Counter[str]:
 
 @pytest.mark.heavy
 def test_each_operation_costs_what_the_design_page_says() -> None:
-    page = (Path(__file__).parents[4] / "docs/design-client.md").read_text(encoding="utf-8")
+    page = (Path(__file__).parents[4] / "design/client.md").read_text(encoding="utf-8")
     table = costs.table()
     assert table in page, table
 

@@ -1,6 +1,6 @@
 """Batches join requests, so that nodes which arrive together join in one transition and their data moves once (T8).
 
-Rule numbers such as T8 refer to docs/protocol.md.
+Rule numbers such as T8 refer to design/protocol.md.
 """
 
 from __future__ import annotations

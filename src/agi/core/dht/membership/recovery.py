@@ -14,7 +14,7 @@ The survivors agree on a transition in which the remaining replicas of each arc 
 merged into the new set (ring/transition.py). Acknowledged writes that were stored only on lost nodes are gone. A lost
 node that returns learns of the newer generation, finds that it is not a member, and exits.
 
-Rule numbers such as T12 refer to docs/protocol.md.
+Rule numbers such as T12 refer to design/protocol.md.
 """
 
 from __future__ import annotations

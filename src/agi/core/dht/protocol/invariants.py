@@ -42,7 +42,7 @@ _observers: list[Callable[[InvariantViolation], None]] = []
 
 
 def violated(rule: str, detail: str) -> NoReturn:
-    """Counts, logs and raises an InvariantViolation. `rule` is a rule of docs/protocol.md. `detail` states the
+    """Counts, logs and raises an InvariantViolation. `rule` is a rule of design/protocol.md. `detail` states the
     requirement and the actual value, but no stored values, because it is logged."""
     violation = InvariantViolation(rule, detail)
     violations[rule] += 1

@@ -10,7 +10,7 @@ Every write is reduced to a `SpaceDemand`, whatever path it takes, and `admit` a
 A write is judged by the work that it belongs to. A worker's lease, for example, is a new key, but no job can be
 completed without it. The writes of a transaction are judged by their sum.
 
-Rule numbers such as S1 refer to docs/protocol.md.
+Rule numbers such as S1 refer to design/protocol.md.
 """
 
 from __future__ import annotations

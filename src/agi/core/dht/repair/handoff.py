@@ -14,7 +14,7 @@ write's coordinator need not be a replica.
 To limit the load on a returning node, only one batch is in flight across all targets, and replay is throttled to
 `bytes_per_s`.
 
-Rules such as (D4) are in docs/protocol.md.
+Rules such as (D4) are in design/protocol.md.
 """
 
 from __future__ import annotations

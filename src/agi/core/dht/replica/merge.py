@@ -9,7 +9,7 @@ Records compare as bytes (V1), so the newer of two is the greater. Three rules r
 For example, a replica that has version 7 of a key stores version 9, and acknowledges the same version 7 again without
 writing. It answers version 5 with "superseded by 7", so that the coordinator can retry above 7.
 
-Nothing here reads or writes the store. Rules such as (V2) are in docs/protocol.md.
+Nothing here reads or writes the store. Rules such as (V2) are in design/protocol.md.
 """
 
 from __future__ import annotations

@@ -12,7 +12,7 @@ Members get labels only once labels make a difference, and only if that moves no
 >>> [member.rack for member in labelled(members[:2], members[2:])]
 ['@a', '@b', '@b']
 
-Rule numbers such as T15 refer to docs/protocol.md.
+Rule numbers such as T15 refer to design/protocol.md.
 """
 
 from __future__ import annotations

@@ -5,7 +5,7 @@ such as a key file, must stay where it is, so the store's files are moved to a s
 UNFINISHED, so that after a crash `finish` can complete the move before the store opens. Old data is never partially
 opened or mixed with new data (G2).
 
-Rules such as (G2) are in docs/protocol.md.
+Rules such as (G2) are in design/protocol.md.
 """
 
 from __future__ import annotations

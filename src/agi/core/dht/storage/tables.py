@@ -1,4 +1,4 @@
-"""The interface through which a node repairs damage in a store's table files (H5 in docs/protocol.md)."""
+"""The interface through which a node repairs damage in a store's table files (H5 in design/protocol.md)."""
 
 from __future__ import annotations
 

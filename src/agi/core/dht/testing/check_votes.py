@@ -8,7 +8,7 @@ node gives up the token range. A coordinator must send a round's accept requests
 Replies are matched to requests by both nodes and the request id. Because a restarted coordinator reuses ids, a reply is
 a violation only if it is wrong for every request that it could belong to.
 
-The numbered rules are in docs/protocol.md.
+The numbered rules are in design/protocol.md.
 """
 
 from __future__ import annotations

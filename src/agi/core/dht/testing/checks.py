@@ -109,7 +109,7 @@ def check_history(history: History) -> list[Finding]:
 
 
 def check_deadlines(calls: Iterable[Call]) -> Iterable[Finding]:
-    """Checks that every client call returned a result or an error within its timeout (rule P5 in docs/protocol.md)."""
+    """Checks that every client call returned a result or an error within its timeout (P5)."""
     for call in calls:
         if call.returned - call.invoked > call.limit_s + 1e-6:
             yield Finding("deadline", f"{call} took longer than {call.limit_s:.3f} s")

@@ -1,4 +1,4 @@
-"""Watches: change notifications for a key or a prefix (docs/watch.md; W1 to W13 in docs/protocol.md).
+"""Watches: change notifications for a key or a prefix (docs/watch.md; W1 to W13 in design/protocol.md).
 
 The path of an event, from the merge at a replica to the application:
 

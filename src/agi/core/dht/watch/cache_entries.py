@@ -8,7 +8,7 @@ A read that began less than `max_stale` ago needs no witnesses, because its valu
 nodes do not report changes, values are served for that long. So are values with a TTL, up to their expiry, because no
 replica reports that a value has expired.
 
-Rules such as (C2) are in docs/protocol.md.
+Rules such as (C2) are in design/protocol.md.
 """
 
 from __future__ import annotations

@@ -9,7 +9,7 @@ its keys, unless the feeds of all other nodes were gap-free in the meantime (W9)
 progress at time 10, and has a new feed from time 14. If B and C have had no gap since 10, and then answer probes sent
 at 14 or later, one of them has reported each write of that interval.
 
-Rules such as (W9) are in docs/protocol.md.
+Rules such as (W9) are in design/protocol.md.
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@
 The records keep their versions, so fencing tokens and expiry times stay valid. Every replica must store them, because
 anti-entropy repair ignores versions below the garbage collection watermarks (B7).
 
-Rules such as (B7) are in docs/protocol.md.
+Rules such as (B7) are in design/protocol.md.
 """
 
 from __future__ import annotations

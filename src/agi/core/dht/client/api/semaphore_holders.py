@@ -1,4 +1,4 @@
-"""Finds out who holds the slots of a semaphore, from all of their records or from a sample (L7 in docs/protocol.md).
+"""Finds out who holds the slots of a semaphore, from all of their records or from a sample (L7 in design/protocol.md).
 
 What it finds is only a hint, because the lock of a slot decides who gets it and when a lease has ended (L1, L2).
 """

@@ -1,4 +1,4 @@
-"""The waiter lock, whose wait queue orders the callers of a semaphore (L7 in docs/protocol.md).
+"""The waiter lock, whose wait queue orders the callers of a semaphore (L7 in design/protocol.md).
 
 Only its holder waits for a slot. Taking and releasing it costs two writes, so a waiter whose turn comes while several
 slots are free passes the turn on instead.

@@ -1,4 +1,4 @@
-"""The tree of a barrier's ranks, and the records that they exchange (A1 to A4 in docs/protocol.md).
+"""The tree of a barrier's ranks, and the records that they exchange (A1 to A4 in design/protocol.md).
 
 barrier:NAME:JOB:RANK:up      an `Arrival`, which the rank's parent reads
 barrier:NAME:JOB:RANK:down    a `Release`, which its children watch

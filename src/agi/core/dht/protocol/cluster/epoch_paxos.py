@@ -21,7 +21,7 @@ Accept(ballot=Ballot(counter=1, proposer=7), value=b'mine')
 >>> step
 Chosen(value=b'mine')
 
-Rule numbers such as T1 refer to docs/protocol.md.
+Rule numbers such as T1 refer to design/protocol.md.
 """
 
 from __future__ import annotations

@@ -19,7 +19,7 @@ was too full to close has closed < reclaimed (G6). A key that it lacks may have 
 >>> marks.at(75).sealed, marks.at(500).sealed
 (40, 0)
 
-Rule numbers such as G1 refer to docs/protocol.md.
+Rule numbers such as G1 refer to design/protocol.md.
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@
 A COMMIT_ALL is a single operation that carries all of a transaction's read versions and writes. It gets new states
 for all of its written keys, or for none.
 
-Rule numbers such as X12 refer to docs/protocol.md.
+Rule numbers such as X12 refer to design/protocol.md.
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@
 Once a key remembers a lock's token, it refuses every lower token of that lock. The first fenced write also ties the key
 to its lock, so that writes fenced by any other lock are refused.
 
-Rule numbers such as L3 refer to docs/protocol.md.
+Rule numbers such as L3 refer to design/protocol.md.
 """
 
 from __future__ import annotations

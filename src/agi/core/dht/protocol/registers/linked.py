@@ -13,7 +13,7 @@ A probe is a consensus round, so a linked record that it does not find can never
 
 These rules concern only chosen states, so they hold however a record reaches a replica, and across membership changes.
 
-Rule numbers such as X19 refer to docs/protocol.md.
+Rule numbers such as X19 refer to design/protocol.md.
 """
 
 from __future__ import annotations

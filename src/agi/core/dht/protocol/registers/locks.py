@@ -5,7 +5,7 @@ minus a margin. A waiter counts the full lease from when it, or the coordinator,
 lock only if that version is unchanged. The holder's lease therefore ends first, as long as clock rates differ by less
 than the margin. Clock offsets do not matter.
 
-Rule numbers such as L1 refer to docs/protocol.md.
+Rule numbers such as L1 refer to design/protocol.md.
 """
 
 from __future__ import annotations

@@ -9,7 +9,7 @@ A round proposes at most one record, and that record is chosen once a majority o
     accepted(c)      -> False
     accepted(a)      -> True      the record is chosen
 
-Rule numbers such as R2 refer to docs/protocol.md.
+Rule numbers such as R2 refer to design/protocol.md.
 """
 
 from __future__ import annotations

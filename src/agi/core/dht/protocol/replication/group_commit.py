@@ -19,7 +19,7 @@ After a slow sync, callers often write again just after the next sync has starte
 group that is smaller than the recent ones therefore waits briefly for more writes (`Pause`), like PostgreSQL with
 commit_delay and commit_siblings.
 
-Rule numbers such as D1 refer to docs/protocol.md.
+Rule numbers such as D1 refer to design/protocol.md.
 """
 
 from __future__ import annotations

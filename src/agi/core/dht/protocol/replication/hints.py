@@ -14,7 +14,7 @@ bounded however long the store refuses writes.
 >>> [hint.record for hint in hints.batch("n2", 1 << 20, 10)]
 [b'2']
 
-Rule numbers such as D4 refer to docs/protocol.md.
+Rule numbers such as D4 refer to design/protocol.md.
 """
 
 from __future__ import annotations

@@ -29,7 +29,7 @@ from its old tree meanwhile, which `fold` keeps up to date.
 A rebuild during a bulk load would cost more than the load itself, so an empty tree starts with enough leaves for
 millions of keys. Replicas compare coarser nodes, which get finer as the number of keys grows (`grain`).
 
-Rule numbers such as H1 refer to docs/protocol.md.
+Rule numbers such as H1 refer to design/protocol.md.
 """
 
 from __future__ import annotations

@@ -17,7 +17,7 @@ kills its predecessors on the server. The server must permit CLIENT LIST and CLI
 
 The metadata also records the owning process, so a process that was partitioned and replaced meanwhile detects that.
 
-Rules such as (I1) are in docs/protocol.md.
+Rules such as (I1) are in design/protocol.md.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""A linearizability checker for histories of operations (testing/history.py, docs/histories.md).
+"""A linearizability checker for histories of operations (testing/history.py, design/histories.md).
 
 - testing/linearizability/checker.py: the search and its result
 - testing/linearizability/models.py: sequential models of a register and a lock, and the interface for custom models

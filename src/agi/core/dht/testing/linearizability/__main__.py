@@ -19,7 +19,7 @@ def main(argv: list[str] | None = None) -> int:
         prog="python -m agi.core.dht.testing.linearizability",
         description="Decides whether histories of operations are linearizable.",
     )
-    parser.add_argument("files", nargs="+", type=Path, metavar="FILE", help="a history (docs/histories.md)")
+    parser.add_argument("files", nargs="+", type=Path, metavar="FILE", help="a history (design/histories.md)")
     parser.add_argument("--limit", type=int, default=LIMIT, metavar="N", help=f"states per key (default {LIMIT})")
     parser.add_argument("--show", type=int, default=SHOWN, metavar="N", help=f"operations shown (default {SHOWN})")
     given = parser.parse_args(argv)
