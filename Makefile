@@ -236,6 +236,8 @@ generate: proto  ## regenerate the gRPC code, the blocking client, dashboards an
 	$(call write,docs/reference/configuration.md,-m agi.core.dht.config docs)
 	$(call write,configs/dht_config.yaml,-m agi.core.dht.config example)
 	$(call write,docs/reference/errors.md,scripts/error_catalogue.py)
+	$(call write,docs/reference/alerts.md,scripts/alerts_page.py)
+	$(call write,docs/reference/commands.md,scripts/commands_page.py)
 	$(call write,docs/reference/limits.md,scripts/limits_page.py)
 
 proto: $(STAMP)  ## regenerate the gRPC code from dht.proto

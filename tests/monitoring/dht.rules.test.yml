@@ -80,7 +80,7 @@ tests:
         alertname: DhtClusterDown
         exp_alerts:
           - exp_labels: {severity: critical, job: dht}
-            exp_annotations: {summary: most nodes are unreachable, runbook: docs/operations.md#alerts}
+            exp_annotations: {summary: most nodes are unreachable, runbook: docs/reference/alerts.md}
 
   - name: the platform removes all dead nodes from the scrape targets
     interval: 1m
@@ -91,7 +91,7 @@ tests:
         alertname: DhtClusterDown
         exp_alerts:
           - exp_labels: {severity: critical, job: dht}
-            exp_annotations: {summary: most nodes are unreachable, runbook: docs/operations.md#alerts}
+            exp_annotations: {summary: most nodes are unreachable, runbook: docs/reference/alerts.md}
 
   - name: a node crashes and stays down
     interval: 1m
@@ -107,7 +107,7 @@ tests:
         alertname: DhtNodeDown
         exp_alerts:
           - exp_labels: {severity: warning, job: dht, instance: c}
-            exp_annotations: {summary: c is unreachable, runbook: &runbook docs/operations.md#alerts}
+            exp_annotations: {summary: c is unreachable, runbook: &runbook docs/reference/alerts.md}
       - eval_time: 20m
         alertname: DhtNoFailureTolerated
         exp_alerts:

@@ -6,10 +6,13 @@ import ast
 import codeop
 import re
 import runpy
+import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from waiting import HANG_S
 
 from agi.core.dht.protocol import space
 from agi.core.dht.storage import reserve
@@ -64,6 +67,14 @@ def test_prose_uses_plain_words() -> None:
 def test_the_page_of_limits_is_current() -> None:
     written = runpy.run_path(str(ROOT / "scripts/limits_page.py"))["PAGE"]
     assert (ROOT / "docs/reference/limits.md").read_text(encoding="utf-8") == written, "change scripts/limits_page.py"
+
+
+@pytest.mark.real_time
+@pytest.mark.parametrize("name", ["alerts", "commands"])
+def test_generated_pages_are_current(name: str) -> None:
+    command = [sys.executable, ROOT / f"scripts/{name}_page.py"]
+    written = subprocess.run(command, capture_output=True, check=True, encoding="utf-8", timeout=HANG_S).stdout
+    assert (ROOT / f"docs/reference/{name}.md").read_text(encoding="utf-8") == written, "run `make generate`"
 
 
 def test_the_guide_to_full_disks_has_the_sizes_of_the_code() -> None:

@@ -29,7 +29,7 @@ def test_documented_command_lines_parse() -> None:
         context = click.Context(app, help_option_names=["-h", "--help"])
         try:
             _, command, arguments = app.resolve_command(context, list(words))
-            while isinstance(command, click.Group):
+            while isinstance(command, click.Group) and arguments and not arguments[0].startswith("-"):
                 _, command, arguments = command.resolve_command(context, arguments)
             count_options(click.Context(command, context, **command.context_settings), arguments)
         except click.UsageError as error:
