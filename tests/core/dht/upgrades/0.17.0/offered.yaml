@@ -1,6 +1,5 @@
 announcement:
   address: text
-  data_address: text
   event: text
   http_address: text
   node_id: text
@@ -72,6 +71,7 @@ answers:
   queue jobs --json:
     exit code: 0
     fields:
+      blocked: number
       dead: number
       delayed: number
       done: number
@@ -80,6 +80,7 @@ answers:
       oldest_seconds: number
       running: []
       schedules: []
+      unchecked: number
       waiting: number
   queue jobs --repair --json: {exit code: 0, fields: {pieces: number, workers: number}}
   queue jobs --retry-dead --json: {exit code: 0, fields: {jobs: number}}
@@ -139,8 +140,8 @@ answers:
               collect: number, expiry: number, files: number, locks: number, parts: number, queue_chunks: number, queues: number,
               rounds: number}, reclaimed: number, retired: number, slowing_writers: boolean, stopped_by: [], tombstones: number},
           repair: {checked: boolean, damaged: [], last_round_s: number, not_compared: [], pending_keys: number, progress: 'null',
-            rebuild: 'null', unknown_ranges: number}, sealed: {}, security: {authority_until: 'null', certificate_until: 'null',
-            exposed: boolean, tls: text}, serves: boolean, storage: text, waiting_for: text}]
+            rebuild: 'null', unknown_ranges: number}, sealed: {}, security: {authority_until: number, certificate_until: number,
+            exposed: boolean, plaintext_connections: number, tls: text}, serves: boolean, storage: text, waiting_for: text}]
       ready: boolean
       unchecked: []
   top --once --json:
@@ -209,12 +210,12 @@ commands:
   agi-dht cas: (key, expected=None, value=None, *, absent=False, file=None, ttl=None, keep_ttl=False, connect='localhost:7000',
     identity=None, timeout=None, json=False)
   agi-dht certs: ()
+  agi-dht certs copy: (*hosts, rsh='ssh', home=None, json=False)
   agi-dht certs node: (node_id, *, host=(), days=365, certs='certs', cluster='dht', overwrite=False, json=False)
   agi-dht certs password: (name, *, role, days=365, after=None, certs='certs', cluster='dht', json=False)
-  agi-dht certs rotate: (*, drop_old=False, certs='certs', cluster='dht', json=False)
-  agi-dht certs show: (*files, certs='certs', json=False)
-  agi-dht certs user: (name, *, role, days=365, after=None, certs='certs', cluster='dht', overwrite=False, json=False)
-  agi-dht check-downgrade: (version, *, wait=60.0, timeout=60.0, connect='localhost:7000', identity=None, json=False)
+  agi-dht certs rotate: (*, drop_old=False, certs=None, cluster='dht', json=False)
+  agi-dht certs show: (*files, certs=None, json=False)
+  agi-dht certs user: (name, *, role, days=365, after=None, certs=None, cluster='dht', overwrite=False, print=False, json=False)
   agi-dht compact: (*, connect='localhost:7000', identity=None, timeout=None, json=False)
   agi-dht config: ()
   agi-dht config check: (*, config=None, json=False)
@@ -224,8 +225,9 @@ commands:
     timeout=None, consistency=None, json=False)
   agi-dht demo: (*, json=False)
   agi-dht docs: (page=None, *, json=False)
-  agi-dht dump: (prefix=None, *, to='-', overwrite=False, connect='localhost:7000', identity=None, timeout=None, consistency=None,
-    json=False)
+  agi-dht du: (prefix=None, *, limit=20, connect='localhost:7000', identity=None, timeout=None, json=False)
+  agi-dht dump: (prefix=None, *, to='-', overwrite=False, live=False, drop_ttls=False, connect='localhost:7000', identity=None,
+    timeout=None, consistency=None, json=False)
   agi-dht get: (key, *, out=None, fence=None, connect='localhost:7000', identity=None, timeout=None, consistency=None, json=False)
   agi-dht incr: (key, delta=None, *, ttl=None, connect='localhost:7000', identity=None, timeout=None, json=False)
   agi-dht key-file: (file, *, rotate=False, drop_old=False, json=False)
@@ -233,15 +235,16 @@ commands:
     name=None, logs=None, certs=None, open=False, set=(), wait=120.0, signal_group=False, identity=None, json=False)
   agi-dht leave: (node, *, host=False, force=False, dry_run=False, wait=None, timeout=None, connect='localhost:7000', identity=None,
     json=False)
-  agi-dht load: (source, *, prefix='', glob=None, key_field='key', value_field='value', encoding=None, atomic=False, connect='localhost:7000',
-    identity=None, timeout=None, consistency=None, json=False)
+  agi-dht load: (source, *, prefix='', glob=None, key_field='key', value_field='value', encoding=None, header_line=None,
+    later_headers=None, quotes=None, allow_repeats=False, atomic=False, connect='localhost:7000', identity=None, timeout=None,
+    consistency=None, json=False)
   agi-dht locate: (key, *, connect='localhost:7000', identity=None, timeout=None, json=False)
   agi-dht lock: (name, *command, ttl=10, timeout=None, grace=None, connect='localhost:7000', identity=None, json=False)
   agi-dht lock list: (prefix=None, *, connect='localhost:7000', identity=None, timeout=None, json=False)
   agi-dht lock status: (name, *, connect='localhost:7000', identity=None, timeout=None, json=False)
   agi-dht plan: (*, weight=1.0, rack='', zone='', connect='localhost:7000', identity=None, json=False)
-  agi-dht put: (key, value=None, *, file=None, ttl=None, keep_ttl=False, if_version=None, if_absent=False, large=False,
-    fence=None, connect='localhost:7000', identity=None, timeout=None, consistency=None, json=False)
+  agi-dht put: (key, value=None, *, file=None, ttl=None, keep_ttl=False, if_version=None, if_absent=False, fence=None, connect='localhost:7000',
+    identity=None, timeout=None, consistency=None, json=False)
   agi-dht queue: (name=None, *, add=None, encoding=None, wait=False, jobs=False, state=None, job=None, cancel=(), retry=(),
     pause=False, resume=False, dead=False, retry_dead=False, drop_dead=False, repair=False, delete=False, connect='localhost:7000',
     identity=None, timeout=None, json=False)
@@ -262,7 +265,8 @@ commands:
     where=None, under='', dims=None, metric='cosine', model='', language='', connect='localhost:7000', identity=None, timeout=None,
     json=False)
   agi-dht serve: (*, config=None, port=None, peers=None, host=None, advertise=None, node_id=None, per_host=None, index=None,
-    certs=None, storage=None, path=None, redis_socket=None, set=(), replace=None, leave=False, leave_timeout=None, stop_with_stdin=False)
+    certs=None, insecure=False, storage=None, path=None, redis_socket=None, set=(), replace=None, leave=False, leave_timeout=None,
+    stop_with_stdin=False)
   agi-dht snapshot: (*, to=None, keep=None, max_pause=None, list=False, delete=None, copy=None, connect='localhost:7000',
     identity=None, timeout=None, json=False)
   agi-dht spread: (*, dry_run=False, wait=None, timeout=None, connect='localhost:7000', identity=None, json=False)
@@ -277,29 +281,30 @@ commands:
   agi-dht watch: (prefix=None, *, new=False, limit=None, connect='localhost:7000', identity=None, timeout=None, json=False)
   agi-dht weight: (node, weight, *, dry_run=False, wait=None, timeout=None, connect='localhost:7000', identity=None, json=False)
   python -m agi.core.dht.server: (*, config=None, port=None, peers=None, host=None, advertise=None, node_id=None, per_host=None,
-    index=None, certs=None, storage=None, path=None, redis_socket=None, set=(), replace=None, leave=False, leave_timeout=None,
-    stop_with_stdin=False)
-environment: [AGI_DHT_CONNECT, AGI_DHT_DAEMONIZED, AGI_DHT_IDENTITY, AGI_DHT_IDENTITY_OUTSIDE, AGI_DHT_JOB, AGI_DHT_LAUNCH_TIMEOUT,
-  AGI_DHT_LOCK_NAME, AGI_DHT_LOCK_TOKEN, AGI_DHT_NODES_ON_HOST, AGI_DHT_OPEN_NODES, AGI_DHT_ROCKSDB_LIBRARY, AGI_DHT_TIMEOUT,
-  AGI_DHT_TRANSPORT, DHT_AUDIT_KEEP_MB, DHT_AUDIT_LEVEL, DHT_AUDIT_PATH, DHT_CLUSTER_BOOTSTRAP_NODES, DHT_CLUSTER_EXPECTED_NODES,
-  DHT_CLUSTER_FORCE_START_WITHOUT, DHT_CLUSTER_NAME, DHT_CLUSTER_REPLACES, DHT_CLUSTER_STAY_OUT, DHT_EXPIRY_FINISHED_QUEUE_MS,
-  DHT_EXPIRY_PARTS_INTERVAL_MS, DHT_EXPIRY_SWEEP_INTERVAL_MS, DHT_EXPIRY_SWEEP_STEP, DHT_HEALTH_AWARENESS_MAX, DHT_HEALTH_FAILURE_THRESHOLD,
-  DHT_HEALTH_GOSSIP_INTERVAL_MS, DHT_HEALTH_GOSSIP_NODES, DHT_HEALTH_HEARTBEAT_INTERVAL_MS, DHT_HEALTH_INDIRECT_PROBES,
-  DHT_HEALTH_PRESET, DHT_HEALTH_PROBE_TIMEOUT_MS, DHT_HEALTH_RECOVERY_TIMEOUT_MS, DHT_HEALTH_RETRANSMIT_MULT, DHT_HEALTH_SUSPICION_MAX_MULT,
-  DHT_HEALTH_SUSPICION_MULT, DHT_HEALTH_SYNC_INTERVAL_MS, DHT_HINTS_AGE_MAX_S, DHT_HINTS_BYTES_MAX_MB, DHT_HINTS_REPLAY_BYTES_PER_S,
-  DHT_MIGRATION_BYTES_PER_S, DHT_MIGRATION_EVICTION_TIMEOUT_MS, DHT_MIGRATION_JOIN_TIMEOUT_MS, DHT_NETWORK_CONNECTION_POOL_SIZE,
-  DHT_NETWORK_DATA_PORT, DHT_NETWORK_DRAIN_TIMEOUT_MS, DHT_NETWORK_HOST, DHT_NETWORK_HTTP_PORT, DHT_NETWORK_PORT, DHT_NETWORK_RETRY_COUNT,
+    index=None, certs=None, insecure=False, storage=None, path=None, redis_socket=None, set=(), replace=None, leave=False,
+    leave_timeout=None, stop_with_stdin=False)
+environment: [AGI_DHT_CONNECT, AGI_DHT_DAEMONIZED, AGI_DHT_HOME, AGI_DHT_IDENTITY, AGI_DHT_IDENTITY_OUTSIDE, AGI_DHT_INSECURE,
+  AGI_DHT_JOB, AGI_DHT_LAUNCH_TIMEOUT, AGI_DHT_LOCK_NAME, AGI_DHT_LOCK_TOKEN, AGI_DHT_NODES_ON_HOST, AGI_DHT_OPEN_NODES,
+  AGI_DHT_ROCKSDB_LIBRARY, AGI_DHT_TIMEOUT, AGI_DHT_TRANSPORT, DHT_AUDIT_KEEP_MB, DHT_AUDIT_LEVEL, DHT_AUDIT_PATH, DHT_CLUSTER_BOOTSTRAP_NODES,
+  DHT_CLUSTER_EXPECTED_NODES, DHT_CLUSTER_FORCE_START_WITHOUT, DHT_CLUSTER_NAME, DHT_CLUSTER_REPLACES, DHT_CLUSTER_STAY_OUT,
+  DHT_EXPIRY_FINISHED_QUEUE_MS, DHT_EXPIRY_PARTS_INTERVAL_MS, DHT_EXPIRY_SWEEP_INTERVAL_MS, DHT_EXPIRY_SWEEP_STEP, DHT_HEALTH_AWARENESS_MAX,
+  DHT_HEALTH_FAILURE_THRESHOLD, DHT_HEALTH_GOSSIP_INTERVAL_MS, DHT_HEALTH_GOSSIP_NODES, DHT_HEALTH_HEARTBEAT_INTERVAL_MS,
+  DHT_HEALTH_INDIRECT_PROBES, DHT_HEALTH_PRESET, DHT_HEALTH_PROBE_TIMEOUT_MS, DHT_HEALTH_RECOVERY_TIMEOUT_MS, DHT_HEALTH_RETRANSMIT_MULT,
+  DHT_HEALTH_SUSPICION_MAX_MULT, DHT_HEALTH_SUSPICION_MULT, DHT_HEALTH_SYNC_INTERVAL_MS, DHT_HINTS_AGE_MAX_S, DHT_HINTS_BYTES_MAX_MB,
+  DHT_HINTS_REPLAY_BYTES_PER_S, DHT_MIGRATION_BYTES_PER_S, DHT_MIGRATION_EVICTION_TIMEOUT_MS, DHT_MIGRATION_JOIN_TIMEOUT_MS,
+  DHT_NETWORK_CONNECTION_POOL_SIZE, DHT_NETWORK_DRAIN_TIMEOUT_MS, DHT_NETWORK_HOST, DHT_NETWORK_PORT, DHT_NETWORK_RETRY_COUNT,
   DHT_NETWORK_REUSE_PORT, DHT_NETWORK_TIMEOUT_MS, DHT_NETWORK_TRANSPORT, DHT_NETWORK_UCX_BYTES_MIN, DHT_NETWORK_UNIX_SOCKET,
   DHT_NODE_ADVERTISE, DHT_NODE_ID, DHT_NODE_NUMA, DHT_NODE_PER_HOST, DHT_NODE_RACK, DHT_NODE_WEIGHT, DHT_NODE_ZONE, DHT_OBSERVABILITY_EXPORT_SPANS,
   DHT_OBSERVABILITY_LOG_FILE_MB, DHT_OBSERVABILITY_LOG_FORMAT, DHT_OBSERVABILITY_LOG_LEVEL, DHT_OBSERVABILITY_SLOW_REQUEST_MS,
-  DHT_PEERS, DHT_PORT, DHT_RECLAIM_INTERVAL_MS, DHT_RECLAIM_LAG_MS, DHT_RECLAIM_TRUST_UNKNOWN_LOCKS, DHT_REDIS_FLUSH, DHT_REDIS_PORT,
-  DHT_REDIS_UNIX_SOCKET, DHT_REPAIR_BUILD_KEYS_PER_S, DHT_REPAIR_BYTES_PER_S, DHT_REPAIR_INTERVAL_MS, DHT_REPAIR_SCRUB_BYTES_PER_S,
-  DHT_REPLICATION_FACTOR, DHT_REPLICATION_READ_CONSISTENCY, DHT_REPLICATION_WRITE_CONSISTENCY, DHT_REQUESTS_DEDUP_ENTRIES,
-  DHT_REQUESTS_HEDGE_BUDGET, DHT_REQUESTS_HEDGE_PERCENTILE, DHT_REQUESTS_PENDING_BYTES_MAX_MB, DHT_REQUESTS_QUEUE_MS, DHT_RING_HASH_ALGORITHM,
-  DHT_RING_VIRTUAL_NODES, DHT_SEARCH_MEMORY_MAX_MB, DHT_SECURITY_CERTS, DHT_SECURITY_MODE, DHT_SHARED_PREFIXES, DHT_SHARED_READERS,
-  DHT_SHARED_SIZE_MB, DHT_STORAGE_BACKEND, DHT_STORAGE_CACHE_SIZE_MB, DHT_STORAGE_KEY_FILE, DHT_STORAGE_LOCK_WAIT_MS, DHT_STORAGE_MEMORY_MAX_MB,
-  DHT_STORAGE_PATH, DHT_STORAGE_REDIS_URL, DHT_STORAGE_SNAPSHOTS_EXPECTED, DHT_STORAGE_WAL_SYNC, DHT_STORAGE_WAL_SYNC_INTERVAL_MS,
-  DHT_VERSIONS_MAX_CLOCK_SKEW_MS, _AGI_DHT_COMPLETE]
+  DHT_PEERS, DHT_PORT, DHT_RECLAIM_INTERVAL_MS, DHT_RECLAIM_LAG_MS, DHT_RECLAIM_TRUST_UNKNOWN_LOCKS, DHT_REDIS_ALLOW_USERS,
+  DHT_REDIS_FLUSH, DHT_REDIS_PORT, DHT_REDIS_UNIX_SOCKET, DHT_REPAIR_BUILD_KEYS_PER_S, DHT_REPAIR_BYTES_PER_S, DHT_REPAIR_INTERVAL_MS,
+  DHT_REPAIR_SCRUB_BYTES_PER_S, DHT_REPLICATION_FACTOR, DHT_REPLICATION_READ_CONSISTENCY, DHT_REPLICATION_WRITE_CONSISTENCY,
+  DHT_REQUESTS_DEDUP_ENTRIES, DHT_REQUESTS_HEDGE_BUDGET, DHT_REQUESTS_HEDGE_PERCENTILE, DHT_REQUESTS_PENDING_BYTES_MAX_MB,
+  DHT_REQUESTS_QUEUE_MS, DHT_RING_HASH_ALGORITHM, DHT_RING_VIRTUAL_NODES, DHT_SEARCH_MEMORY_MAX_MB, DHT_SECURITY_ADMIT_OWNER,
+  DHT_SECURITY_CERTS, DHT_SECURITY_MODE, DHT_SHARED_PREFIXES, DHT_SHARED_READERS, DHT_SHARED_SIZE_MB, DHT_STORAGE_BACKEND,
+  DHT_STORAGE_CACHE_SIZE_MB, DHT_STORAGE_KEY_FILE, DHT_STORAGE_LOCK_WAIT_MS, DHT_STORAGE_MEMORY_MAX_MB, DHT_STORAGE_PATH,
+  DHT_STORAGE_REDIS_URL, DHT_STORAGE_SNAPSHOTS_EXPECTED, DHT_STORAGE_WAL_SYNC, DHT_STORAGE_WAL_SYNC_INTERVAL_MS, DHT_VERSIONS_MAX_CLOCK_SKEW_MS,
+  _AGI_DHT_COMPLETE]
 errors:
   AccessDenied: {code: 100, exit code: 32, retryable: false}
   AlreadyExists: {code: 48, exit code: 1, retryable: false}
@@ -462,7 +467,6 @@ grpc:
       needed: '3: uint32'
       retryable: '5: bool'
     agi.core.dht.v1.Fence: {lock: '1: string', token: '2: uint64'}
-    agi.core.dht.v1.Frame: {data: '1: bytes', last: '2: bool'}
     agi.core.dht.v1.GetJobRequest:
       id: '2: string'
       omit_result: '4: bool'
@@ -543,7 +547,6 @@ grpc:
     agi.core.dht.v1.Node:
       MetadataEntry: {key: '1: string', value: '2: string'}
       address: '2: string'
-      data_address: '3: string'
       http_address: '4: string'
       metadata: '7: repeated agi.core.dht.v1.Node.MetadataEntry'
       node_id: '1: string'
@@ -781,7 +784,6 @@ grpc:
       CountItems: CountItemsRequest -> CountItemsResponse
       Delete: DeleteRequest -> DeleteResponse
       DeleteItems: DeleteItemsRequest -> DeleteItemsResponse
-      Exchange: stream Frame -> stream Frame
       Get: GetRequest -> GetResponse
       GetJob: GetJobRequest -> GetJobResponse
       GetStream: GetStreamRequest -> stream GetStreamResponse
@@ -809,36 +811,38 @@ http:
   /readyz:
     fields: {node_id: text, ready: boolean, reason: text, replication: []}
     status: 200
-log events: [address_guessed, also_listening, asks_again, audit_file_deleted, audit_head_not_kept, audit_head_not_written,
-  audit_log_damaged, audit_log_ends_early, audit_log_not_locked, audit_log_removed, background_task_failed, boots_not_stored,
-  bootstrap_waiting, calls_not_counted, cannot_collect, certificate_loaded, certificate_not_loaded, certificate_not_told,
-  certificates_made, change_not_ended, change_state_unknown, change_under_way, change_waiting, chore_failed, clock_skew_refused,
-  collection_not_read, collection_ready, collection_stopped_by_clock, collection_too_large, command_failed, damage_found,
-  damage_repaired, damaged_part_skipped, data_left_in_clear, data_not_set_aside, due_times_not_loaded, due_times_not_stored,
-  encryption_waits_for_repair, epoch_not_adopted, epoch_not_finished, epoch_not_told, evicted, eviction_suspended, exchange_failed,
-  faiss_failed, faiss_missing, filled, folder_has_other_files, forced_start, forgotten_parts_deleted, gossip_undeliverable,
-  hash_tree_not_built, held_request_failed, hints_damaged, hints_not_saved, hints_replayed, host_has_another_name, http_connection_ended,
-  http_handshake_failed, http_page_failed, index_failed, join_refused, joining, joins_again, key_changed, key_file_not_taken,
-  keys_in_repository, label_ignored, large_collection, leave_progress, leave_waits, leaving, links_not_renewed, list_not_watched,
-  look_for_forgotten_parts_failed, looks_at_files_again, member_data_missing, member_news_failed, member_status_callback_failed,
-  message_not_passed, messages_not_confirmed, move_not_agreed, no_further_port, no_member_there, no_peers, no_room_to_collect,
-  no_round_of_late, no_shared_memory, no_unix_socket, nobody_there, node_restarts, not_evicted, not_left, not_settled, nothing_more_told,
-  notices_interrupted, numa_memory_not_bound, open_to_everybody, option_unused, orphans_not_loaded, orphans_not_saved, peer_connected,
-  peer_disconnected, peer_lost, peer_task_failed, pieces_not_moved, place_not_told, published_messages_dropped, query_failed,
-  queue_step_failed, queue_step_left_to_others, queues_not_reported, queues_not_seen, range_not_scrubbed, read_ahead_failed,
-  reads_records, records_given_up, records_restored, recovered, recovery_consented, redis_handshake_failed, redis_port_down,
-  redis_port_ended, redis_port_listens, redis_port_not_started, replica_delete, replica_put, replica_read, replica_request_failed,
-  replica_scan, replica_search, replica_task_failed, replica_write, replies_not_read, reserve_not_kept, roles_adopted, roles_not_compared,
+log events: [address_guessed, asks_again, audit_file_deleted, audit_head_not_kept, audit_head_not_written, audit_log_damaged,
+  audit_log_ends_early, audit_log_not_locked, audit_log_removed, background_task_failed, boots_not_stored, bootstrap_waiting,
+  calls_not_counted, cannot_collect, certificate_loaded, certificate_not_loaded, certificate_not_told, certificates_made,
+  change_not_ended, change_state_unknown, change_under_way, change_waiting, chore_failed, clock_skew_refused, collection_not_read,
+  collection_ready, collection_stopped_by_clock, collection_too_large, command_failed, damage_found, damage_repaired, damaged_part_skipped,
+  data_left_in_clear, data_not_set_aside, directory_was_open, due_times_not_loaded, due_times_not_stored, encryption_waits_for_repair,
+  epoch_not_adopted, epoch_not_finished, epoch_not_told, evicted, eviction_suspended, exchange_failed, faiss_failed, faiss_missing,
+  filled, folder_has_other_files, forced_start, forgotten_parts_deleted, gossip_undeliverable, hash_tree_not_built, held_request_failed,
+  hints_damaged, hints_not_saved, hints_replayed, host_has_another_name, http_connection_ended, http_handshake_failed, http_page_failed,
+  index_failed, join_refused, joining, joins_again, key_changed, key_file_not_taken, keys_in_repository, label_ignored,
+  large_collection, leave_progress, leave_waits, leaving, links_not_renewed, list_not_watched, look_for_forgotten_parts_failed,
+  looks_at_files_again, member_data_missing, member_news_failed, member_status_callback_failed, message_not_passed, messages_not_confirmed,
+  move_not_agreed, no_member_there, no_peers, no_personal_ca, no_plaintext_grpc, no_room_to_collect, no_round_of_late, no_shared_memory,
+  no_unix_socket, nobody_there, node_restarts, not_evicted, not_left, not_settled, nothing_more_told, notices_interrupted,
+  numa_memory_not_bound, open_to_everybody, option_unused, orphans_not_loaded, orphans_not_saved, peer_connected, peer_disconnected,
+  peer_lost, peer_task_failed, pieces_not_moved, place_not_told, published_messages_dropped, query_failed, queue_step_failed,
+  queue_step_left_to_others, queues_not_reported, queues_not_seen, range_not_scrubbed, read_ahead_failed, reads_records,
+  records_given_up, records_restored, recovered, recovery_consented, redis_handshake_failed, redis_port_down, redis_port_ended,
+  redis_port_listens, redis_port_not_started, replica_delete, replica_put, replica_read, replica_request_failed, replica_scan,
+  replica_search, replica_task_failed, replica_write, replies_not_read, reserve_not_kept, roles_adopted, roles_not_compared,
   roles_not_stored, room_made, room_not_made, round_done, round_failed, round_waited_for_scan, rounds_keep_failing, scan_failed,
   script_ended, script_not_heard, search_failed, slow_request, snapshot_not_deleted, snapshot_taken, space_not_freed, starting,
   starts_again, stays_not_out, stays_out, stopped_while_starting, store_failed, store_goes_on, store_not_cleared, store_stuck,
   subscriber_shut_out, subscriber_too_slow, sweep_failed, table_damaged, tables_not_merged, tables_not_removed, tables_not_rewritten,
   tables_rewritten, takes_connections_in_clear, takes_over, tombstones_not_counted, topology_adopted, topology_refused,
-  transaction_not_atomic, trees_not_loaded, trees_not_saved, unsynced_end_cut, unsynced_values_lost, unsynced_writes_lost,
-  update, voter_failed, waiting_for_address, waiting_for_data_folder, waits_for_room, write_not_answered, writes_resumed,
-  writes_stalled]
+  trees_not_loaded, trees_not_saved, unsynced_end_cut, unsynced_values_lost, unsynced_writes_lost, update, voter_failed,
+  waiting_for_address, waiting_for_data_folder, waits_for_room, write_not_answered, writes_resumed, writes_stalled]
 metrics:
+  dht_access_denied: {labels: [], type: counter}
   dht_build_info: {labels: [cluster, python, version], type: gauge}
+  dht_certificate_end_seconds: {labels: [of], type: gauge}
+  dht_certificate_refused: {labels: [], type: gauge}
   dht_change_arcs: {labels: [state], type: gauge}
   dht_change_under_way: {labels: [], type: gauge}
   dht_chore_overdue_seconds: {labels: [chore], type: gauge}
@@ -896,15 +900,17 @@ metrics:
   dht_peers: {labels: [state], type: gauge}
   dht_peers_not_compared: {labels: [], type: gauge}
   dht_pending_bytes: {labels: [], type: gauge}
+  dht_plaintext_connections: {labels: [], type: gauge}
   dht_probes: {labels: [], type: counter}
   dht_probes_failed: {labels: [], type: counter}
   dht_promises: {labels: [], type: gauge}
-  dht_queue_dead: {labels: [], type: gauge}
-  dht_queue_delayed: {labels: [], type: gauge}
-  dht_queue_oldest_seconds: {labels: [], type: gauge}
-  dht_queue_running: {labels: [], type: gauge}
-  dht_queue_stats_age_seconds: {labels: [], type: gauge}
-  dht_queue_waiting: {labels: [], type: gauge}
+  dht_queue_blocked: {labels: [queue], type: gauge}
+  dht_queue_dead: {labels: [queue], type: gauge}
+  dht_queue_delayed: {labels: [queue], type: gauge}
+  dht_queue_oldest_seconds: {labels: [queue], type: gauge}
+  dht_queue_running: {labels: [queue], type: gauge}
+  dht_queue_stats_age_seconds: {labels: [queue], type: gauge}
+  dht_queue_waiting: {labels: [queue], type: gauge}
   dht_queues_discovered: {labels: [], type: gauge}
   dht_queues_omitted: {labels: [], type: gauge}
   dht_read_blocked_seconds: {labels: [], type: counter}
@@ -1135,7 +1141,6 @@ python:
       connect: async (addresses=None, *, timeout=None, bootstrap_nodes=None)
       copy: (prefix)
       delete: async (key, consistency=None, *, timeout=None, if_version=None, fence=None)
-      delete_large: async (key, *, timeout=None)
       delete_many: async (keys, *, consistency=None, timeout=None)
       delete_prefix: async (prefix, *, timeout=None)
       drop_collection: async (prefix, *, timeout=None)
@@ -1143,7 +1148,6 @@ python:
       get: async (key, consistency=None, *, timeout=None, fence=None)
       get_entries: async (keys, *, consistency=None, timeout=None)
       get_entry: async (key, *, consistency=None, timeout=None, fence=None)
-      get_large: async (key, *, timeout=None)
       get_many: async (keys, *, consistency=None, timeout=None)
       history: async ()
       incr: async (key, delta=1, *, ttl_seconds=None, timeout=None, initial_ttl=None)
@@ -1165,9 +1169,9 @@ python:
       plan: async (what, node_id='', *, force=False, lose_data=False, weight=0.0, rack='', zone='', lost=(), host=False)
       put: async (key, value, ttl_seconds=None, consistency=None, *, timeout=None, if_version=None, if_absent=False, fence=None,
         keep_ttl=False)
-      put_large: async (key, value, *, ttl_seconds=None, timeout=None)
       put_many: async (items, *, ttl_seconds=None, consistency=None, timeout=None)
       queue: (name, *, lease=30.0, tries=5, codec=None, result_codec=None)
+      queues: async (prefix='')
       recover: async (lost, *, confirm, timeout=None, on_progress=None)
       remove: async (node_id, *, force=False, lose_data=False, host=False, timeout=None, on_progress=None)
       repair: async (node_id=None, tokens=None, on_progress=None, *, lose_data=False)
@@ -1219,11 +1223,13 @@ python:
       retryable: value
     DeadJob:
       body: value
+      decode_error: value
+      decoded: value
       died_at: value
       error: value
       id: value
       key: value
-      made by: (id, body, key, tries, error, died_at)
+      made by: (id, body, key, tries, error, died_at, decoded=None, decode_error='')
       tries: value
     Definition:
       dims: value
@@ -1236,11 +1242,11 @@ python:
       metric: value
       model: value
     Entry:
-      created_at: value
-      expires_at: value
+      created_ms: value
+      expires_ms: value
       key: value
-      made by: (key, value, version, expires_at, created_at, updated_at)
-      updated_at: value
+      made by: (key, value, version, expires_ms, created_ms, updated_ms)
+      updated_ms: value
       value: value
       version: value
     EntryWithParts:
@@ -1335,10 +1341,12 @@ python:
       attempt: value
       body: value
       cancelled: value
+      dependencies: async (queue=None)
       done: async (result=None, *, tx=None)
-      fail: async (error='', *, delay=0.0)
+      fail: async (error='', *, delay=0.0, retry=True)
       id: value
       key: value
+      postpone: async (delay)
       report: async (progress)
       tries: value
     JobCancelled:
@@ -1362,13 +1370,16 @@ python:
       made by: (message='', *, needed=0, answered=0)
     JobStatus:
       attempts: value
+      blocked: value
       error: value
       id: value
       key: value
-      made by: (id, state, priority, key, attempts, progress, error)
+      made by: (id, state, priority, key, attempts, progress, error, blocked=False, worker='', seconds=0.0)
       priority: value
       progress: value
+      seconds: value
       state: value
+      worker: value
     Json:
       decode: (data)
       encode: (value)
@@ -1557,10 +1568,8 @@ python:
     OlderNode:
       code: value
       exit_code: value
-      is a: [NotReady, Unavailable, ProtocolMismatch, TransportError, ChangeRefused, ClusterError, InvalidRequest, DHTError,
-        RuntimeError, Exception, BaseException]
+      is a: [ProtocolMismatch, TransportError, DHTError, Exception, BaseException]
       made by: (message='', *, needed=0, answered=0)
-      retryable: value
     OutcomeUnknown:
       code: value
       exit_code: value
@@ -1646,8 +1655,10 @@ python:
       set_limits: async (*, running=None, per_second=None)
       status: async ()
       stop: ()
-      submit: async (body, *, priority='normal', delay=0.0, key='', result_ttl=86400.0, timeout=None, tx=None)
-      submit_many: async (bodies, *, priority='normal', delay=0.0, result_ttl=86400.0, timeout=None, tx=None)
+      submit: async (body, *, priority='normal', delay=0.0, key='', retry=False, after=(), result_ttl=86400.0, timeout=None,
+        tx=None)
+      submit_many: async (bodies, *, priority='normal', delay=0.0, keys=None, retry=False, after=(), result_ttl=None, timeout=None,
+        tx=None)
       take: async (*, timeout=None)
       unschedule: async (name)
       work: async (function, *, concurrency=1, idle=None, time_limit=None, grace=8.0)
@@ -1657,13 +1668,15 @@ python:
       per_second: value
       running: value
     QueueStatus:
+      blocked: value
       dead: value
       delayed: value
       done: value
       idle: value
-      made by: (waiting, delayed, dead, done, oldest_s, idle, running)
+      made by: (waiting, delayed, dead, done, oldest_s, idle, running, blocked=0, unchecked=0)
       oldest_s: value
       running: value
+      unchecked: value
       waiting: value
     RAW: value
     ReadOnly:
@@ -1699,7 +1712,9 @@ python:
       running: value
       young: value
     RunningJob:
-      made by: (worker, seconds, tries)
+      id: value
+      made by: (worker, seconds, tries, id='', preview='')
+      preview: value
       seconds: value
       tries: value
       worker: value
@@ -1736,6 +1751,7 @@ python:
       pause_ms: value
       taken_ms: value
       transferred: value
+      unattributed: value
     SpanRecord:
       began_us: value
       error: value
@@ -1814,7 +1830,6 @@ python:
       connect: (addresses=None, *, timeout=None, bootstrap_nodes=None)
       copy: (prefix)
       delete: (key, consistency=None, *, timeout=None, if_version=None, fence=None)
-      delete_large: (key, *, timeout=None)
       delete_many: (keys, *, consistency=None, timeout=None)
       delete_prefix: (prefix, *, timeout=None)
       drop_collection: (prefix, *, timeout=None)
@@ -1822,7 +1837,6 @@ python:
       get: (key, consistency=None, *, timeout=None, fence=None)
       get_entries: (keys, *, consistency=None, timeout=None)
       get_entry: (key, *, consistency=None, timeout=None, fence=None)
-      get_large: (key, *, timeout=None)
       get_many: (keys, *, consistency=None, timeout=None)
       history: ()
       incr: (key, delta=1, *, ttl_seconds=None, timeout=None, initial_ttl=None)
@@ -1845,9 +1859,9 @@ python:
       plan: (what, node_id='', *, force=False, lose_data=False, weight=0.0, rack='', zone='', lost=(), host=False)
       put: (key, value, ttl_seconds=None, consistency=None, *, timeout=None, if_version=None, if_absent=False, fence=None,
         keep_ttl=False)
-      put_large: (key, value, *, ttl_seconds=None, timeout=None)
       put_many: (items, *, ttl_seconds=None, consistency=None, timeout=None)
       queue: (name, *, lease=30.0, tries=5, codec=None, result_codec=None)
+      queues: (prefix='')
       recover: (lost, *, confirm, timeout=None, on_progress=None)
       remove: (node_id, *, force=False, lose_data=False, host=False, timeout=None, on_progress=None)
       repair: (node_id=None, tokens=None, on_progress=None, *, lose_data=False)
@@ -1873,10 +1887,12 @@ python:
       attempt: value
       body: value
       cancelled: value
+      dependencies: (queue=None)
       done: (result=None, *, tx=None)
-      fail: (error='', *, delay=0.0)
+      fail: (error='', *, delay=0.0, retry=True)
       id: value
       key: value
+      postpone: (delay)
       report: (progress)
       tries: value
     SyncJobHandle:
@@ -1946,8 +1962,9 @@ python:
       set_limits: (*, running=None, per_second=None)
       status: ()
       stop: ()
-      submit: (body, *, priority='normal', delay=0.0, key='', result_ttl=86400.0, timeout=None, tx=None)
-      submit_many: (bodies, *, priority='normal', delay=0.0, result_ttl=86400.0, timeout=None, tx=None)
+      submit: (body, *, priority='normal', delay=0.0, key='', retry=False, after=(), result_ttl=86400.0, timeout=None, tx=None)
+      submit_many: (bodies, *, priority='normal', delay=0.0, keys=None, retry=False, after=(), result_ttl=None, timeout=None,
+        tx=None)
       take: (*, timeout=None)
       unschedule: (name)
       work: (function, *, concurrency=1, idle=None, time_limit=None, grace=8.0)
@@ -1966,14 +1983,14 @@ python:
       get_many: (keys)
       put: (key, value, ttl_seconds=None, *, keep_ttl=False)
     SyncValueReader:
-      created_at: value
-      expires_at: value
+      created_ms: value
+      expires_ms: value
       key: value
       made by: (inner, call, reopen=None)
-      read: (offset=0, size=None)
+      read: (*, offset=0, size=None)
       read_into: (buffer, offset=0)
       size: value
-      updated_at: value
+      updated_ms: value
       version: value
       write_to: (file, offset=0, size=None)
     SyncValueWriter:
@@ -2027,14 +2044,14 @@ python:
       is a: [ClusterError, DHTError, Exception, BaseException]
       made by: (message='', *, needed=0, answered=0)
     ValueReader:
-      created_at: value
-      expires_at: value
+      created_ms: value
+      expires_ms: value
       key: value
       made by: (client, entry, timeout=None, consistency=None)
-      read: async (offset=0, size=None)
+      read: async (*, offset=0, size=None)
       read_into: async (buffer, offset=0)
       size: value
-      updated_at: value
+      updated_ms: value
       version: value
       write_to: async (file, offset=0, size=None)
     ValueWriter:
@@ -2275,13 +2292,11 @@ python:
       audit_level: value
       bytes_max: (key)
       cluster: value
-      data_port: value
       describe: ()
       expiry: value
       finds_address: value
       health: value
       hints: value
-      http_port: value
       kept_name: value
       key_file: value
       listens_anywhere: value
@@ -2324,10 +2339,8 @@ python:
     KNOBS: value
     NetworkConfig:
       connection_pool_size: value
-      data_port: value
       drain_timeout_ms: value
       host: value
-      http_port: value
       port: value
       retry_count: value
       reuse_port: value
@@ -2603,7 +2616,7 @@ python:
       count: async ()
       delete: async (key)
       get: async (key)
-      made by: (token_of=None, **settings)
+      made by: (*, clock=None)
       open: async ()
       pages: (size)
       put: async (entry)
@@ -2613,7 +2626,7 @@ python:
       count: async ()
       delete: async (key)
       get: async (key)
-      made by: (url, prefix=None, token_of=None, **settings)
+      made by: (url, *, clock=None)
       open: async ()
       pages: (size)
       put: async (entry)
@@ -2624,7 +2637,7 @@ python:
       count: async ()
       delete: async (key)
       get: async (key)
-      made by: (path, token_of=None, **settings)
+      made by: (path, *, clock=None)
       open: async ()
       pages: (size)
       path: value
@@ -2835,6 +2848,7 @@ python:
       skews_ms: value
       start_s: value
       watched: value
+      with_wrong_clock: ()
       workload: value
     SimClock:
       boottime: ()
@@ -3018,6 +3032,8 @@ python:
       can_sync: value
       check_reserve: (growth, size)
       check_room: (growth)
+      checkpoints: value
+      cipher: value
       close: async ()
       compact: async ()
       count: async ()
@@ -3058,21 +3074,23 @@ python:
       scan_tokens: async (first, last, limit, after=None)
       sealing: ()
       set_aside: async (instead_of='')
-      short: value
+      shortage: value
       stats: async ()
       stuck: ()
       summaries: (keys, bytes_max)
       surviving_keys: async (start, end, limit)
       sync: (done)
+      tables: value
       tidy: async ()
       token_ordered: value
-      voting_refusal: value
       write: (batch)
     SimTransport:
+      allows_other_user: (address)
       call_for: (handler, callback)
       connect: async (address, handler, timeout_s=3.0)
       crashed: value
       host: value
+      identity: value
       idle_timeout_s: value
       links: value
       listen: async (address, handler)
@@ -3081,6 +3099,8 @@ python:
       ping_interval_s: value
       resolve: async (address)
       signpost: value
+      traffic: value
+      trust: value
     Simulation:
       host: (name, *, skew_ms=0, rate=1.0, offset_s=0.0)
       hosts: value
@@ -3137,10 +3157,10 @@ python:
     quiet_logs: ()
     run_simulation: (main, *, seed, limit_s=3600.0, steps_max=50000000, trace_path=None)
 results:
-  DeadJob: [id, body, key, tries, error, died_at]
+  DeadJob: [id, body, key, tries, error, died_at, decoded, decode_error]
   Definition: [dims, metric, model, dropping, drop_id, emptied, exclusive, language]
-  QueueStatus: [waiting, delayed, dead, done, oldest_s, idle, running]
-  RunningJob: [worker, seconds, tries]
+  QueueStatus: [waiting, delayed, dead, done, oldest_s, idle, running, blocked, unchecked]
+  RunningJob: [worker, seconds, tries, id, preview]
 settings:
   dht.audit.keep_mb: {default: 1024, takes: ['4', '16777216']}
   dht.audit.level: {default: auto, takes: [auto, 'off', access, writes, all]}
@@ -3171,14 +3191,12 @@ settings:
   dht.hints.age_max_s: {default: 10800, takes: ['1', '2592000']}
   dht.hints.bytes_max_mb: {default: 128, takes: ['0', '65536']}
   dht.hints.replay_bytes_per_s: {default: 16777216, takes: ['1024', '17179869184']}
-  dht.migration.bytes_per_s: {default: 67108864, takes: ['1024', '17179869184']}
+  dht.migration.bytes_per_s: {default: 134217728, takes: ['1024', '17179869184']}
   dht.migration.eviction_timeout_ms: {default: 3600000, takes: ['0', '2592000000']}
   dht.migration.join_timeout_ms: {default: 300000, takes: ['1000', '86400000']}
   dht.network.connection_pool_size: {default: 2, takes: ['1', '64']}
-  dht.network.data_port: {default: null, takes: ['0', '65535', auto]}
   dht.network.drain_timeout_ms: {default: 10000, takes: ['0', '600000']}
   dht.network.host: {default: auto, takes: [auto]}
-  dht.network.http_port: {default: null, takes: ['0', '65535', auto]}
   dht.network.port: {default: 7000, takes: ['0', '65535']}
   dht.network.retry_count: {default: 3, takes: ['0', '10']}
   dht.network.reuse_port: {default: false, takes: ['true', 'false']}
@@ -3201,11 +3219,12 @@ settings:
   dht.reclaim.interval_ms: {default: 600000, takes: ['0', '86400000']}
   dht.reclaim.lag_ms: {default: 60000, takes: ['0', '86400000']}
   dht.reclaim.trust_unknown_locks: {default: false, takes: ['true', 'false']}
+  dht.redis.allow_users: {default: [], takes: []}
   dht.redis.flush: {default: false, takes: ['true', 'false']}
   dht.redis.port: {default: 'off', takes: ['0', '65535', 'off']}
   dht.redis.unix_socket: {default: '', takes: []}
-  dht.repair.build_keys_per_s: {default: 50000, takes: ['100', '10000000']}
-  dht.repair.bytes_per_s: {default: 8388608, takes: ['1024', '17179869184']}
+  dht.repair.build_keys_per_s: {default: 200000, takes: ['100', '10000000']}
+  dht.repair.bytes_per_s: {default: 67108864, takes: ['1024', '17179869184']}
   dht.repair.interval_ms: {default: 20000, takes: ['0', '86400000']}
   dht.repair.scrub_bytes_per_s: {default: 1048576, takes: ['0', '17179869184']}
   dht.replication.factor: {default: 3, takes: ['1', '7']}
@@ -3219,8 +3238,9 @@ settings:
   dht.ring.hash_algorithm: {default: xxh3, takes: [md5, xxh3]}
   dht.ring.virtual_nodes: {default: 150, takes: ['1', '10000']}
   dht.search.memory_max_mb: {default: 1024, takes: ['1', '16777216']}
+  dht.security.admit_owner: {default: true, takes: ['true', 'false']}
   dht.security.certs: {default: '', takes: []}
-  dht.security.mode: {default: required, takes: [required, optional]}
+  dht.security.mode: {default: required, takes: [required, optional, 'off']}
   dht.shared.prefixes: {default: [], takes: []}
   dht.shared.readers: {default: owner, takes: [owner, group, all]}
   dht.shared.size_mb: {default: 64, takes: ['1', '1048576']}

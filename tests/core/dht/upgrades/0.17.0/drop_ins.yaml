@@ -200,6 +200,7 @@ agi.core.dht.integrations.langgraph:
     stop_ttl_sweeper: (timeout=None)
     supports_ttl: value
     sweep_ttl: ()
+    ttl_config: value
 agi.core.dht.integrations.openai_agents:
   DHTSession:
     __aenter__: async ()
@@ -217,6 +218,7 @@ agi.core.dht.integrations.openai_agents:
     pop_item: async ()
     prefix: value
     session_id: value
+    session_settings: value
     ttl_seconds: value
 agi.core.dht.integrations.optuna:
   DHTJournalBackend:
