@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from typing import Any
 from unittest import mock
 
 import grpc
@@ -202,10 +203,10 @@ async def test_a_repeated_addition_resumes_after_its_last_part(monkeypatch: pyte
         append = steps.append
         bodies = [b"x"] * (ADDED + 5)
 
-        async def interrupted(jobs: list[bytes], name: bytes, *, moved: bool) -> bool:
+        async def interrupted(jobs: list[bytes], name: bytes, **options: Any) -> bool:
             if (await steps.head()).ready == ADDED + 2:
                 raise Unavailable("cut off")
-            return await append(jobs, name, moved=moved)
+            return await append(jobs, name, **options)
 
         with mock.patch.object(steps, "append", interrupted), pytest.raises(Unavailable):
             await steps.add(bodies, 0, b"once")

@@ -39,6 +39,7 @@ from agi.core.dht.protocol.registers.consensus import (
     REMOVE,
     name_of,
 )
+from agi.core.dht.protocol.registers.slot_table import Slot
 from agi.core.dht.protocol.space import DELETE_RECEIPT_MARK, RECEIPT_PREFIX
 from agi.core.dht.protocol.wire.messages import Op, OpResult, WireError
 from agi.core.dht.runtime.decoders import msgpack_decoder
@@ -63,6 +64,7 @@ class Receipt(msgspec.Struct, array_like=True):
         response: the type name and the bytes of the response, once the write has succeeded.
         refusal: the error and the key's version, once the write has been definitively refused.
         mark: DELETE_RECEIPT_MARK if the request only deletes, so that a full store accepts the receipt.
+        slot: the slot in which every attempt adds the request's jobs (node/grpc/additions.py).
     """
 
     digest: bytes
@@ -70,6 +72,7 @@ class Receipt(msgspec.Struct, array_like=True):
     response: tuple[str, bytes] | None = None
     refusal: tuple[WireError, int] | None = None
     mark: bytes = b""
+    slot: Slot | None = None
 
     @property
     def is_final(self) -> bool:
@@ -105,6 +108,7 @@ class Claim:
         timeout_ms: int,
         *,
         deletes: bool = False,
+        slot: Slot | None = None,
     ) -> None:
         if (size := len(idempotency_key.encode())) > IDEMPOTENCY_KEY_BYTES_MAX:
             raise InvalidRequest(f"idempotency_key must be at most {IDEMPOTENCY_KEY_BYTES_MAX} bytes; got {size}")
@@ -112,9 +116,8 @@ class Claim:
         self._id = xxhash.xxh3_128_hexdigest(msgspec.msgpack.encode((user, idempotency_key)))
         self._until = node.clock.monotonic() + timeout_ms / 1000
         self.key = RECEIPT_PREFIX + self._id.encode()
-        self.receipt = Receipt(
-            digest, node.hlc.tick(node.clock.wall_ms()), mark=DELETE_RECEIPT_MARK if deletes else b""
-        )
+        mark = DELETE_RECEIPT_MARK if deletes else b""
+        self.receipt = Receipt(digest, node.hlc.tick(node.clock.wall_ms()), mark=mark, slot=slot)
         self.version = 0
         self.resumed = False
         self.began_us = int(node.clock.boottime() * 1e6)
@@ -122,6 +125,19 @@ class Claim:
     @property
     def left_ms(self) -> int:
         return max(1, int(1000 * (self._until - self._node.clock.monotonic())))
+
+    @property
+    def age_s(self) -> float:
+        """An upper bound on the time since the first attempt began, on any node's clock."""
+        age_ms = self._node.clock.wall_ms() - physical_ms(self.receipt.since)
+        return (age_ms + self._node.config.versions.max_clock_skew_ms) / 1000
+
+    async def is_only_attempt(self) -> bool:
+        """Returns whether no other attempt has claimed the receipt so far."""
+        return not self.resumed and await self._is_held()
+
+    async def _is_held(self) -> bool:
+        return (await self._operate(Op(READ_NAME, self.key, READ_VALUE))).version == self.version
 
     def name(self, place: int) -> bytes:
         """Returns the id of the request's operation at index `place`. All attempts get the same id until the receipt
@@ -190,7 +206,7 @@ class Claim:
         needs_all = self._node.config.replication.write_consistency == Consistency.ALL
 
         while versions:
-            if (await self._operate(Op(READ_NAME, self.key, READ_VALUE))).version != self.version:
+            if not await self._is_held():
                 raise Unavailable("a later attempt has taken over")
 
             ops = [
