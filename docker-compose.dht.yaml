@@ -15,6 +15,7 @@ services:
     <<: *node
     environment:
       DHT_NODE_ID: node-1
+      DHT_SECURITY_NAMES: dht-node-1
       DHT_PORT: 7000
       DHT_PEERS: dht-node-2:7000,dht-node-3:7000
       AGI_DHT_HOME: /var/lib/agi/home
@@ -24,6 +25,7 @@ services:
     <<: *node
     environment:
       DHT_NODE_ID: node-2
+      DHT_SECURITY_NAMES: dht-node-2
       DHT_PORT: 7000
       DHT_PEERS: dht-node-1:7000,dht-node-3:7000
       AGI_DHT_HOME: /var/lib/agi/home
@@ -33,6 +35,7 @@ services:
     <<: *node
     environment:
       DHT_NODE_ID: node-3
+      DHT_SECURITY_NAMES: dht-node-3
       DHT_PORT: 7000
       DHT_PEERS: dht-node-1:7000,dht-node-2:7000
       AGI_DHT_HOME: /var/lib/agi/home

@@ -12,6 +12,7 @@ services:
     <<: *node
     environment:
       DHT_NODE_ID: node-4
+      DHT_SECURITY_NAMES: dht-node-4
       DHT_PORT: 7000
       DHT_PEERS: dht-node-1:7000,dht-node-2:7000,dht-node-3:7000
       AGI_DHT_HOME: /var/lib/agi/home
@@ -20,6 +21,7 @@ services:
     <<: *node
     environment:
       DHT_NODE_ID: node-5
+      DHT_SECURITY_NAMES: dht-node-5
       DHT_PORT: 7000
       DHT_PEERS: dht-node-1:7000,dht-node-2:7000,dht-node-3:7000
       AGI_DHT_HOME: /var/lib/agi/home

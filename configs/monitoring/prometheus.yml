@@ -6,6 +6,7 @@ rule_files: [dht.rules.yml]
 scrape_configs:
   - job_name: dht  # The alert rules match this job name.
     scheme: https
-    tls_config: {ca_file: ca.crt, cert_file: prometheus.pem, key_file: prometheus.pem}
+    # Every node's certificate has this name, so a target may be any alias or address.
+    tls_config: {server_name: node.agi-dht, ca_file: ca.crt, cert_file: prometheus.pem, key_file: prometheus.pem}
     static_configs:
       - targets: ["dht-1:7000", "dht-2:7000", "dht-3:7000"]

@@ -10,6 +10,16 @@
 {{- range $i := until (int .Values.seeds) }}
 {{- $seeds = append $seeds (printf "%s-%d.%s:7000" $name $i $domain) }}
 {{- end }}
+{{- /* For the certificates: every form in which a client can name a Service or a pod, and the user's own names. */}}
+{{- $settings := .Values.settings | default dict }}
+{{- $hosts := list }}
+{{- range $host := list $name $nodes (printf "$(DHT_NODE_ID).%s" $nodes) }}
+{{- $full := printf "%s.%s" $host $.Release.Namespace }}
+{{- $hosts = concat $hosts (list $host $full (print $full ".svc") (print $full ".svc.cluster.local")) }}
+{{- end }}
+{{- with $settings.DHT_SECURITY_NAMES }}
+{{- $hosts = append $hosts (join "," .) }}
+{{- end }}
 # DNS names for the individual nodes, which must discover each other before any is ready.
 apiVersion: v1
 kind: Service
@@ -92,6 +102,7 @@ spec:
             - {name: DHT_NODE_ZONE, valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}}
             - {name: DHT_PEERS, value: {{ join "," $seeds | quote }}}
             - {name: DHT_CLUSTER_NAME, value: {{ $name }}}
+            - {name: DHT_SECURITY_NAMES, value: {{ join "," $hosts | quote }}}
             {{- if .Values.certs }}
             - {name: DHT_SECURITY_CERTS, value: /etc/agi-dht/certs}
             {{- else }}
@@ -100,7 +111,7 @@ spec:
             {{- if .Values.backup.schedule }}
             - {name: DHT_STORAGE_SNAPSHOTS_EXPECTED, value: "true"}
             {{- end }}
-            {{- range $key, $value := .Values.settings }}
+            {{- range $key, $value := omit $settings "DHT_SECURITY_NAMES" }}
             {{- /* Numbers from a values file are floats, so a large one would render as 1.34217728e+08. */}}
             {{- if and (kindIs "float64" $value) (eq $value (float64 (int64 $value))) }}
             {{- $value = int64 $value }}

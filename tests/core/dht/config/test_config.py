@@ -108,6 +108,7 @@ TABLE: list[tuple[str, object, tuple[str, object], tuple[str, object], tuple[obj
     ("dht.network.drain_timeout_ms", 10000, ("0", 0), ("1", 1), (600000, 600000)),
     ("dht.security.certs", "", ("/certs", "/certs"), ("", ""), ("~/c", "~/c")),
     ("dht.security.mode", "required", ("optional", "optional"), ("required", "required"), ("optional", "optional")),
+    ("dht.security.names", (), ("[a.b, c]", ("a.b", "c")), ("*.d, ::2", ("*.d", "::2")), (["e"], ("e",))),
     ("dht.security.admit_owner", True, ("false", False), ("TRUE", True), (False, False)),
     ("dht.redis.port", "off", ("6379", "6379"), ("0", "0"), ("false", "off")),
     ("dht.redis.allow_users", (), ("[ann, bob]", ("ann", "bob")), ("cy, 7", ("cy", "7")), (["di"], ("di",))),

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from ipaddress import IPv6Address
 from typing import Generic, TypeVar, cast
 
 from agi.core.dht.errors import DHTError
@@ -141,6 +142,17 @@ def _users(given: str) -> tuple[str, ...]:
     return tuple(part.strip() for part in given.split(",") if part.strip())
 
 
+def _host_names(given: str) -> tuple[str, ...]:
+    names = tuple(part.strip() for part in given.split(",") if part.strip())
+    for name in names:
+        if not re.fullmatch(r"(\*\.)?[\w-]{1,63}(\.[\w-]{1,63})*", name, re.ASCII):
+            try:
+                IPv6Address(name)
+            except ValueError:
+                raise UnmetRequirement("must be host names or IP addresses, without ports") from None
+    return names
+
+
 def _boolean(given: str) -> bool:
     if given.lower() not in ("true", "false"):
         raise UnmetRequirement("must be true or false")
@@ -160,6 +172,7 @@ PREFIXES = Kind("list of prefixes; comma-separated outside YAML", _prefixes)
 PORT_OR_OFF = Kind(f"`off` or integer, 0 to {PORT_MAX}", _port_or_off)
 _SECURITY_MODES = choice("required", "optional", "off")
 SECURITY_MODE = Kind(_SECURITY_MODES.accepts, _security_mode)
+HOST_NAMES = Kind("list of host names or IP addresses; comma-separated outside YAML", _host_names)
 USERS = Kind("list of user names or ids; comma-separated outside YAML", _users)
 BOOLEAN = Kind("`true` or `false`", _boolean)
 LEVEL = Kind("`ONE`, `QUORUM`, `ALL` or `LINEARIZABLE`", _consistency)

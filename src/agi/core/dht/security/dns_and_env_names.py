@@ -12,6 +12,8 @@ from __future__ import annotations
 import hashlib
 import re
 
+ANY_CLUSTER_NAME = "node.agi-dht"
+"""A DNS name in all node certificates, for a client whose configuration does not know the cluster's name."""
 NATIVE_WIRE = "agi-dht"
 """The ALPN id of the native protocol."""
 IDENTITY_VARIABLE = "AGI_DHT_IDENTITY"
@@ -30,3 +32,18 @@ def server_name(cluster: str) -> str:
     if not re.fullmatch(r"(?!x-)[a-z0-9]([a-z0-9-]{0,50}[a-z0-9])?", cluster):
         cluster = "x-" + hashlib.sha256(cluster.encode()).hexdigest()[:16]
     return f"node.{cluster}.agi-dht"
+
+
+def shared_names(cluster: str) -> list[str]:
+    """Returns the DNS names that a cluster's node certificates have in common. Users spell out the cluster's name.
+
+    >>> shared_names("dht"), shared_names("My_Cluster")[1]
+    (['node.dht.agi-dht', 'node.agi-dht'], 'node.My_Cluster.agi-dht')
+    """
+    names = dict.fromkeys([server_name(cluster), f"node.{cluster}.agi-dht", ANY_CLUSTER_NAME])
+    return list(filter(is_dns_name, names))
+
+
+def is_dns_name(name: str) -> bool:
+    """Whether TLS libraries accept this name in a certificate. Some reject the whole certificate for a bad one."""
+    return len(name) <= 253 and re.fullmatch(r"[\w-]{1,63}(\.[\w-]{1,63})*", name, re.ASCII) is not None

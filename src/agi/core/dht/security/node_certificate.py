@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable
 from pathlib import Path
 
 from agi.core.dht import system
@@ -25,7 +25,7 @@ from agi.core.dht.security.authority import (
     throwaway_authority,
 )
 from agi.core.dht.security.certificates import authorities_in, split_identity
-from agi.core.dht.security.files import read_secret
+from agi.core.dht.security.files import exists, fingerprint, read_file, read_secret
 from agi.core.dht.security.identity import Identity
 from agi.core.dht.security.pem import certificates_in, certificates_to_pem, key_to_pem, keys_in, may_sign
 from agi.core.dht.security.revoked import MARK_SUFFIX
@@ -35,11 +35,11 @@ ANY_NODE = "node.pem"
 """The file from which a node loads its key and certificate if the directory has none named after the node's id."""
 
 
-def node_identity(directory: Path, cluster: str, node_id: str, hosts: Sequence[str], *, plain: bool) -> Identity:
+def node_identity(directory: Path, cluster: str, node_id: str, hosts: Iterable[str], *, plain: bool) -> Identity:
     """Returns a node's identity, which renews automatically. Raises ConfigError, IdentityRefused.
 
     Args:
-        hosts: the host names and addresses at which the node is reachable.
+        hosts: the host names and addresses at which the node is reachable. Each reload iterates over them again.
         plain: whether to accept plaintext connections too, and to fall back to plaintext if TLS fails.
     """
     principal = Principal(cluster, NODE, node_id)
@@ -49,7 +49,7 @@ def node_identity(directory: Path, cluster: str, node_id: str, hosts: Sequence[s
     return identity
 
 
-def personal_node_identity(node_id: str, hosts: Sequence[str], *, plain: bool) -> Identity:
+def personal_node_identity(node_id: str, hosts: Iterable[str], *, plain: bool) -> Identity:
     """Like `node_identity`, from the personal CA. The node also renews the admin's file, for the clients that cannot
     do so themselves."""
     directory = personal.directory()
@@ -61,7 +61,7 @@ def personal_node_identity(node_id: str, hosts: Sequence[str], *, plain: bool) -
     def read() -> bytes | None:
         nonlocal admin_files
         packed = read_own()
-        now = _state(directory / f"{ADMIN}{MARK_SUFFIX}")
+        now = fingerprint(directory / f"{ADMIN}{MARK_SUFFIX}")
         if packed is not None or now != admin_files:
             admin_files = now
             with contextlib.suppress(DHTError):  # This host does not have the CA's key.
@@ -73,7 +73,7 @@ def personal_node_identity(node_id: str, hosts: Sequence[str], *, plain: bool) -
     return identity
 
 
-def throwaway_node_identity(node_id: str, hosts: Sequence[str], *, plain: bool) -> Identity:
+def throwaway_node_identity(node_id: str, hosts: Iterable[str], *, plain: bool) -> Identity:
     """Returns an identity that nobody trusts, for a node that has no place for a CA and serves only its own user."""
     principal = Principal(personal.CLUSTER, NODE, node_id)
     issued = iter([throwaway_authority().issue(principal, hosts, CA_DAYS)])
@@ -83,11 +83,12 @@ def throwaway_node_identity(node_id: str, hosts: Sequence[str], *, plain: bool) 
 def _open(directory: Path, cluster: str, node_id: str) -> None:
     """Creates the CA, unless the directory has it or is meant for certificates that were issued in advance."""
     given = CA_CERTIFICATES, f"{file_name(node_id)}.pem", ANY_NODE
-    if has_authority(directory) or not any((directory / name).exists() for name in given):
+    # In this order, because another node may be creating the CA, the key first.
+    if not any(exists(directory / name) for name in given) or has_authority(directory):
         open_authority(directory, cluster)
 
 
-def _reader(directory: Path, principal: Principal, hosts: Sequence[str]) -> Callable[[], bytes | None]:
+def _reader(directory: Path, principal: Principal, hosts: Iterable[str]) -> Callable[[], bytes | None]:
     """Returns a function that loads or issues the node's certificate, and returns None if it is unchanged. The files
     may change at any time, because the directory may be mounted late."""
     own = directory / f"{file_name(principal.name)}.pem"
@@ -98,13 +99,14 @@ def _reader(directory: Path, principal: Principal, hosts: Sequence[str]) -> Call
 
     def read() -> bytes | None:
         nonlocal seen, made_at
-        now = _state(directory / CA_KEY, trusted, own, other)
+        names = list(hosts)
+        now = fingerprint(directory / CA_KEY, trusted, own, other), names
         # A certificate issued while the clock was ahead is not valid once the clock has been corrected.
         is_fresh = made_at is None or made_at - EARLY.total_seconds() / 2 < time.time() < made_at + RENEW_AFTER_S
         if now == seen and is_fresh:
             return None
         if has_authority(directory):
-            packed = read_authority(directory).issue(principal, hosts, NODE_DAYS)
+            packed = read_authority(directory).issue(principal, names, NODE_DAYS)
             made_at = time.time()
         else:
             packed = _given(own if own.exists() else other, trusted, principal)
@@ -120,7 +122,7 @@ def _given(path: Path, trusted: Path, principal: Principal) -> bytes:
     from the directory's `ca.crt`, because those in the node's own file may be outdated."""
     try:
         packed = read_secret(path)
-        known = trusted.read_bytes()
+        known = read_file(trusted)
     except FileNotFoundError:
         raise ConfigError(
             f"{trusted.parent} has no certificate for {principal}: run "
@@ -133,16 +135,3 @@ def _given(path: Path, trusted: Path, principal: Principal) -> bytes:
     leaves = [each for each in certificates_in(packed, str(path)) if not may_sign(each)]
     trusts = authorities_in(known, str(trusted))
     return b"".join(split_identity(keys + certificates_to_pem([*leaves, *trusts]), str(path))[0])
-
-
-def _state(*paths: Path) -> list[tuple[int, int, int]]:
-    """Returns a fingerprint that changes whenever one of the files does."""
-    found = []
-    for path in paths:
-        try:
-            state = path.stat()
-        except OSError:
-            found.append((0, 0, 0))
-        else:
-            found.append((state.st_mtime_ns, state.st_size, state.st_ino))
-    return found

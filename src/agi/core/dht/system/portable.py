@@ -71,7 +71,7 @@ def secret_as_file(content: bytes) -> Iterator[str]:
 
 
 def interface_addresses() -> list[tuple[str, str]]:
-    """Only `agi-dht launch` needs them."""
+    """`agi-dht launch` needs Linux anyway, and certificates get the addresses of the host's name."""
     return []
 
 
