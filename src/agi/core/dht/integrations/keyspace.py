@@ -66,8 +66,8 @@ RETRY_FOR_S = 30.0
 NOTES = "journal::"
 """The key prefix of the markers that record whether an integration's prefix holds data from before 0.7.0.
 
-It is under `journal:` because users with custom roles have permission for that prefix. Cluster dumps omit the markers,
-which are derived again after a dump is loaded.
+A role for a prefix covers that prefix's marker (protocol/access.py). Cluster dumps omit the markers, which are derived
+again after a dump is loaded.
 """
 HELD = b"held"
 FREE = b"free"
@@ -369,7 +369,8 @@ class OwnKeys:
         except DHTError as error:
             if not self._retry_for_s or not is_retryable(error):
                 raise
-        return await retry_until_known(lambda timeout: call(self._client(), timeout), self._retry_for_s)
+            first = error
+        return await retry_until_known(lambda timeout: call(self._client(), timeout), self._retry_for_s, earlier=first)
 
     async def _call_in_slices(
         self, keys: list[str], call: Callable[[DHTClient, list[str], float | None], Awaitable[dict[str, T]]]

@@ -8,7 +8,7 @@ from typing import TypeVar
 
 from agi.core.dht.client.api.base import KeyValueClient, core_of
 from agi.core.dht.errors import BatchError, DHTError, Overloaded, StorageFull
-from agi.core.dht.runtime.retry import is_transient, retry_until_known
+from agi.core.dht.runtime.retry import is_transient, overall_error, retry_until_known
 from agi.core.dht.runtime.retry_policy import PAUSE_MAX_S
 from agi.core.dht.types import Consistency
 from agi.core.dht.watch.reader import Watch
@@ -23,13 +23,15 @@ async def patiently(client: KeyValueClient, attempt: Callable[[float], Awaitable
     large value several times.
     """
     least_s = core_of(client).seconds(None)
+    overall: DHTError | None = None
     while True:
         try:
             return await retry_until_known(lambda seconds: attempt(max(seconds, least_s)), 3600)
         except DHTError as error:
             cause = next(iter(error.failed.values())) if isinstance(error, BatchError) else error
+            overall = overall_error(overall, cause)
             if isinstance(cause, StorageFull) or not is_transient(cause):
-                raise cause from None
+                raise overall from (None if overall is cause else cause)
         await asyncio.sleep(PAUSE_MAX_S * (1 + core_of(client).rng.random()))
 
 
