@@ -88,12 +88,20 @@ def test_a_value_is_kept_or_refused(way: str) -> None:
 @pytest.mark.filterwarnings("ignore:MessagePack gives")
 @pytest.mark.parametrize("way", WAYS)
 def test_a_numpy_time_keeps_its_unit_and_precision_or_is_refused(way: str) -> None:
-    times = [np.datetime64(count, unit) for unit in TIME_UNITS for count in (1000, 1_234_567, "NaT")]
+    times = [np.datetime64(count, unit) for unit in TIME_UNITS for count in (1000, 1_234_567)]
     pairs = [*round_trips(*WAYS[way], times)]
     assert len(pairs) >= 10
     assert [time for time, back in pairs if not isinstance(back, str | date) or np.datetime64(back) != time] == []
-    durations = [np.timedelta64(count, unit) for unit in TIME_UNITS for count in (5, "NaT")]
+    durations = [np.timedelta64(5, unit) for unit in TIME_UNITS]
     assert all(isinstance(back, str) for _, back in round_trips(*WAYS[way], durations))
+
+
+@pytest.mark.filterwarnings("ignore:MessagePack gives")
+@pytest.mark.parametrize("way", WAYS)
+def test_nat_is_stored_as_none(way: str) -> None:
+    missing = [kind("NaT", unit) for kind in (np.datetime64, np.timedelta64) for unit in (*TIME_UNITS, "generic")]
+    encode, decode = WAYS[way]
+    assert decode(encode(missing)) == [None] * len(missing)
 
 
 @pytest.mark.filterwarnings("ignore:MessagePack gives")

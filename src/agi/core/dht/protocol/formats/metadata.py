@@ -63,14 +63,16 @@ def _with_extensions(value: Any) -> Any:
 
 
 def from_numpy(value: Any) -> Any:
-    """Converts a numpy scalar or array to Python values. Returns anything else unchanged, and also durations, and times
-    that no date or datetime holds exactly."""
+    """Converts a numpy scalar or array to Python values, and NaT to None. Returns anything else unchanged, and also
+    durations, and times that no date or datetime holds exactly."""
     if not hasattr(value, "dtype") or not hasattr(value, "tolist"):
         return value
     if value.dtype.kind not in "mM":
         return value.tolist()
     if value.shape:
         return [*map(from_numpy, value)]
+    if value != value:
+        return None
     is_fine = value.dtype.str.endswith(("M8[ns]", "M8[ps]", "M8[fs]", "M8[as]"))  # These would become integers.
     time = value.astype("M8[us]") if is_fine else value
     return time.item() if isinstance(time.item(), date) and time == value else value
