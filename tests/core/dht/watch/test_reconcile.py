@@ -175,6 +175,18 @@ def test_large_value_is_fetched_after_its_header_is_reported(told: Told) -> None
     assert told.reconciler.to_read(9) == []
 
 
+def test_large_register_is_fetched_as_soon_as_a_majority_has_accepted_it(told: Told) -> None:
+    def header(number: int) -> bytes:
+        record = register_of(KEY, ballot(number, 1), State(number, b"1"))
+        return record[:FLAGS] + bytes((record[FLAGS] | VALUE_OMITTED,)) + record[FLAGS + 1 : HEADER]
+
+    told.report("a", header(1))
+    told.report("b", header(2))
+    assert told.reconciler.to_read(0) == []
+    told.report("c", header(2))
+    assert told.reconciler.to_read(0) == [KEY]
+
+
 def test_large_register_is_reread_only_until_a_majority_has_reported_it(told: Told) -> None:
     record = register_of(KEY, ballot(1, 1), State(1, b"1"))
     header = record[:FLAGS] + bytes((record[FLAGS] | VALUE_OMITTED,)) + record[FLAGS + 1 : HEADER]
