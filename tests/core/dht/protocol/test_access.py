@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from agi.core.dht.integrations.keyspace import _marker_key
+from agi.core.dht.parts.journals import INDEX, RECORDS, chunk_key, new_id
 from agi.core.dht.protocol.access import BUILT_IN, Permissions, described, principal_of
 from agi.core.dht.protocol.catalog import KINDS, ROWS, refused
 from agi.core.dht.protocol.registers.consensus import ADD, EDIT, IF_EQUALS, PUT, QUEUE, READ_VALUE, REMOVE, TOUCH
@@ -135,6 +137,23 @@ def test_a_scan_needs_its_whole_range(start: bytes, end: bytes, may: bool) -> No
     permissions = Permissions((b"p:",))
     assert bool(refused(permissions, Scan(1, 1, 1, start, end, 9))) != may
     assert not refused(Permissions((b"",)), Scan(1, 1, 1, start, end, 9))
+
+
+@pytest.mark.parametrize("prefix", ["ann:", "ann", "a%", "a%3A", "ann:b:", ":", "ä"])
+def test_prefix_role_covers_the_parts_of_its_own_journals_only(prefix: str) -> None:
+    own = (prefix.encode(),)
+    for name in ("ann:a", "ann:b:c", "ann", "anna:a", "an", "bob:ann:", "a%3Ab", "a%25", "a:b", ":a", "ä:"):
+        for key in map(
+            str.encode, (chunk_key(name, new_id(RECORDS)), chunk_key(name, new_id(INDEX)), _marker_key(name))
+        ):
+            reads = [Get(1, 1, 1, [key]), Update(1, 1, [Op(b"", key, READ_VALUE)])]
+            writes = [Put(1, 1, 1, [key], [b"v"]), Delete(1, 1, 1, [key]), Update(1, 1, [Op(b"", key, PUT)])]
+            for role, allowed, denied in (Permissions(own), reads, writes), (Permissions((), own), writes, reads):
+                assert all(bool(refused(role, each)) != name.startswith(prefix) for each in allowed), key
+                assert all(refused(role, each) for each in denied), key
+    role = Permissions(own, own)
+    assert refused(role, Scan(1, 1, 1, b"journal:", b"journal;", 1))
+    assert refused(role, Get(1, 1, 1, [b"journal:" + own[0] + b"diary"]))
 
 
 def test_keys_without_a_common_prefix_are_authorized_individually() -> None:

@@ -1,4 +1,5 @@
-"""Recognizes the keys of a large value's chunks and work records, whose layout parts/large.py describes."""
+"""Recognizes the keys of a large value's chunks and work records, whose layout parts/large.py describes, and those of a
+journal's chunks (parts/journals.py)."""
 
 from __future__ import annotations
 
@@ -9,6 +10,7 @@ CHUNK_PREFIX = "large:piece:"
 
 _NAME = rb"[0-9a-f]{32}:[0-9a-f]{16}~([^:]+)"
 _PART = re.compile(rb"%b%b:[0-9]{8,}|%b%b" % (CHUNK_PREFIX.encode(), _NAME, WORK_PREFIX.encode(), _NAME))
+_JOURNAL_PART = re.compile(rb"journal:(?:([^:]+):[0-9a-f]{15}[0-9a-frx]|:([^:~][^:]*))")
 _PLACE = re.compile(rb"large:(?:piece|work):[0-9a-f]{32}:")
 
 
@@ -30,4 +32,19 @@ def owner_of(part: bytes) -> bytes | None:
     if found is None:
         return None
     escaped_key = found[1] or found[2]  # The first group matches in a chunk's key, and the second in a work record's.
-    return escaped_key.replace(b"%3A", b":").replace(b"%25", b"%")
+    return _unescaped(escaped_key)
+
+
+def journal_of(part: bytes) -> bytes | None:
+    """Returns the key of the journal that a chunk belongs to, or the prefix that an integration's marker describes
+    (integrations/keyspace.py). Returns None for any other key.
+
+    >>> journal_of(b"journal:ann%3Aa:0123456789abcder"), journal_of(b"journal::ann%3A"), journal_of(b"journal:ann")
+    (b'ann:a', b'ann:', None)
+    """
+    found = _JOURNAL_PART.fullmatch(part)
+    return None if found is None else _unescaped(found[1] or found[2])
+
+
+def _unescaped(name: bytes) -> bytes:
+    return name.replace(b"%3A", b":").replace(b"%25", b"%")
