@@ -15,6 +15,8 @@ from agi.core.dht.client.api.restore import ClusterRestore
 from agi.core.dht.errors import DHTError
 from agi.core.dht.protocol.formats.record import pack
 from agi.core.dht.protocol.hlc import from_ms
+from agi.core.dht.protocol.registers.consensus import READ_NAME, READ_VALUE
+from agi.core.dht.protocol.wire.messages import Op
 from agi.core.dht.replica.identity import Ledger
 from agi.core.dht.ring import TOKENS
 
@@ -72,6 +74,21 @@ async def test_no_node_serves_half_of_a_restore_after_a_membership_change(how):
         client = await restore(cluster, RECORDS, finish=True)
         found = await client.get_many([key.decode() for key in RECORDS], consistency="ALL")
         assert found == {key.decode(): key for key in RECORDS}
+
+
+async def test_an_unfinished_round_does_not_block_a_replacement_during_a_restore():
+    """The garbage collector starts such a round for a restored register that has expired."""
+    async with Cluster(4, settings=HASTY) as cluster:
+        client = await restore(cluster, HALF, finish=False)
+        for node in cluster.living():
+            key = next(key for key in HALF if {node.node_id, "n2"} <= {*node.ring.replicas(key)})
+            await node.coordinator.proposer.operate(Op(READ_NAME, key, READ_VALUE), 1)
+        await until(lambda: all(node.replica.promises for node in cluster.living()))
+        await change(cluster, "replace itself", client)
+        client = await restore(cluster, RECORDS, finish=True)
+        found = await client.get_many([key.decode() for key in RECORDS], consistency="LINEARIZABLE")
+        assert found == {key.decode(): key for key in RECORDS}
+        await until(lambda: not any(node.replica.promises for node in cluster.living()))
 
 
 async def test_a_joiner_that_does_not_know_of_the_restore_cannot_read_or_write():
