@@ -1,4 +1,4 @@
-"""Several hosts on one machine. Each has its own network and name, and all share /etc/hosts. A bridge joins them.
+"""Several hosts on one machine. Each has its own network, name and /etc/hosts. A bridge joins them.
 
     async with hosts(tmp_path, 3) as (one, two, three):
         await one.run("ping", "-c1", "dht-2")
@@ -87,12 +87,10 @@ async def _held(name: str, folder: Path) -> AsyncIterator[Host]:
 
 @asynccontextmanager
 async def hosts(folder: Path, count: int) -> AsyncIterator[list[Host]]:
-    """Creates the hosts dht-1, dht-2 ... with the addresses 10.77.1.1, 10.77.1.2 ... The file `hosts` in the directory
-    is /etc/hosts on all of them. Skips the test if the machine does not allow namespaces."""
+    """Creates the hosts dht-1, dht-2 ... with the addresses 10.77.1.1, 10.77.1.2 ... `name_all` names them to each
+    other. Skips the test if the machine does not allow namespaces."""
     if why := "needs root" if os.geteuid() else obstacle():
         pytest.skip(why)
-    names = folder / "hosts"
-    names.write_text("127.0.0.1 localhost\n", encoding="ascii")
     async with AsyncExitStack() as stack:
         hub = await stack.enter_async_context(_held("hub", folder))
         made = [await stack.enter_async_context(_held(f"dht-{number}", folder)) for number in range(1, count + 1)]
@@ -102,12 +100,16 @@ async def hosts(folder: Path, count: int) -> AsyncIterator[list[Host]]:
             cables.append(f"ip link set port{number} master bridge0 up")
         await hub.run("sh", "-ec", "\n".join(cables))
         for number, host in enumerate(made, 1):
+            names = folder / f"{host.name}.hosts"
+            names.write_text(f"127.0.0.1 localhost\n127.0.1.1 {host.name}\n", encoding="ascii")
             own = f"hostname {host.name}; ip link set lo up; ip link set eth0 up; mount --bind '{names}' /etc/hosts"
             await host.run("sh", "-ec", f"{own}; ip address add {SUBNET}.{number}/24 dev eth0")
         yield made
 
 
-def name_all(folder: Path, addresses: dict[str, str]) -> None:
-    """Writes /etc/hosts in place, since it is mounted."""
-    lines = ["127.0.0.1 localhost", *(f"{address} {name}" for name, address in addresses.items()), ""]
-    (folder / "hosts").write_text("\n".join(lines), encoding="ascii")
+def name_all(folder: Path, addresses: dict[str, str], *, as_debian: bool = True) -> None:
+    """Writes each host's /etc/hosts in place, since it is mounted. Debian maps a host's own name to 127.0.1.1."""
+    for file in folder.glob("dht-*.hosts"):
+        known = addresses | ({file.stem: "127.0.1.1"} if as_debian else {})
+        lines = ["127.0.0.1 localhost", *(f"{address} {name}" for name, address in known.items()), ""]
+        file.write_text("\n".join(lines), encoding="ascii")

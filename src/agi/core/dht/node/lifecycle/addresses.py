@@ -15,8 +15,9 @@ import socket
 
 import structlog
 
+from agi.core.dht import system
 from agi.core.dht.config import Config, is_loopback
-from agi.core.dht.errors import ConnectFailed
+from agi.core.dht.errors import ConfigError, ConnectFailed
 from agi.core.dht.runtime.tasks import all_of
 from agi.core.dht.transport.resolver import Resolver
 from agi.core.dht.transport.sockets import EVERYWHERE
@@ -35,16 +36,40 @@ LOG_INTERVAL_S = 10.0
 
 async def listen_hosts(config: Config) -> list[str]:
     """Returns the IP addresses to listen on, as far as they follow from the configuration without a DNS lookup of the
-    peers. Raises ConnectFailed."""
+    peers. Raises ConnectFailed, ConfigError."""
     host = config.network.host
     if config.listens_anywhere:
         return list(EVERYWHERE)
     if config.listens_towards_peers:
         return [LOOPBACK]
     try:
-        return await _look_up(Resolver(), host, HOST_TIMEOUT_S)
+        found = await _look_up(Resolver(), host, HOST_TIMEOUT_S)
     except ConnectFailed as error:
         raise ConnectFailed(f"cannot listen: {error}; set dht.network.host to an address of this machine") from error
+    if _is_own_name(host) and all(map(is_loopback, found)):
+        setting = config.typed("dht.network.host")
+        reachable = [address for _, address in system.interface_addresses() if not is_loopback(address)]
+        raise ConfigError(
+            f"{setting} is {host}, which resolves only to {found[0]} here, so no other host could connect. Give this "
+            f"machine's address ({' or '.join(reachable) or 'it has none that is known'}), or localhost to serve only "
+            "this machine"
+        )
+    return found
+
+
+def _is_own_name(host: str) -> bool:
+    """Whether `host` is the short or the full name of this machine, other than `localhost`."""
+    short = host.partition(".")[0].lower()
+    return not is_loopback(host) and short != "localhost" and short == socket.gethostname().partition(".")[0].lower()
+
+
+async def addresses_for_peers(config: Config) -> list[str]:
+    """Returns `own_addresses`, followed by the loopback addresses of this machine's name.
+
+    Debian maps a host's own name to 127.0.1.1. Its own clients must still reach the node by the name that others use.
+    """
+    found, named = await asyncio.gather(own_addresses(config), _own_host_addresses(Resolver()))
+    return list(dict.fromkeys([*found, *(address for address in named if address.startswith("127."))]))
 
 
 async def own_addresses(config: Config) -> list[str]:
