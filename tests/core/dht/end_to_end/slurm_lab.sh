@@ -69,9 +69,11 @@ for number in $(seq "$hosts"); do
   ip -n $host link set eth0 up
   ip -n $host link set lo up
   mkdir "$lab/spool/$host"
+  sed "s/.* $host$/127.0.1.1 $host/" "$lab/hosts" >"$lab/$host.hosts"  # as on Debian
   # slurmd looks for control groups, which it does not need here.
   ip netns exec $host unshare --uts sh -ec "
     hostname $host
+    mount --bind '$lab/$host.hosts' /etc/hosts
     mount -t tmpfs tmpfs /sys/fs/cgroup
     '${0%/*}/own_tmp.sh' '${lab%/*}' $SHOWN
     mount -t tmpfs tmpfs '$TMPDIR'

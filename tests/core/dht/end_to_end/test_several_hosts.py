@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import shlex
 import signal
 import sys
 from contextlib import AsyncExitStack
@@ -40,7 +41,7 @@ async def test_three_hosts_form_a_cluster_that_survives_a_kill_and_an_address_ch
         starting = [asyncio.create_task(serve(stack, tmp_path, host)) for host in (one, two, three)]
         log = tmp_path / "dht-1.log"
         await until(lambda: log.exists() and "waiting_for_address" in log.read_text(), "it waits for names")
-        name_all(tmp_path, NAMES)
+        name_all(tmp_path, NAMES, as_debian=False)  # A node takes its name as its id only if that is its address.
         nodes = await asyncio.gather(*starting)
         for node, (name, address) in zip(nodes, NAMES.items(), strict=True):
             assert (node.announced["node_id"], node.address) == (f"{name}:7000", f"{address}:7000")
@@ -67,6 +68,45 @@ async def test_three_hosts_form_a_cluster_that_survives_a_kill_and_an_address_ch
             "dht-3:7000": f"{SUBNET}.33:7000",
         }
         assert await three.dht("get", "dht-2") == "killed"
+
+
+@pytest.mark.parametrize("names_address", [False, True], ids=["auto", "--host ADDRESS"])
+async def test_a_cluster_forms_where_hosts_resolve_their_own_names_to_loopback(tmp_path, names_address) -> None:
+    async with hosts(tmp_path, 2) as (one, two), AsyncExitStack() as stack:
+        name_all(tmp_path, NAMES)
+        with pytest.raises(AssertionError, match=rf"resolves only to 127.0.1.1.*\({SUBNET}.1\), or localhost"):
+            await one.run(Path(sys.executable).with_name("agi-dht"), "serve", "--host", "dht-1")
+        options = {host: ["--host", NAMES[host.name]] if names_address else [] for host in (one, two)}
+        await asyncio.gather(
+            serve(stack, tmp_path, one, *options[one], peers="dht-2:7000"),
+            serve(stack, tmp_path, two, *options[two], peers="dht-1:7000"),
+        )
+        for host in (one, two):
+            address = NAMES[host.name] if names_address else host.name
+            await host.run(Path(sys.executable).with_name("agi-dht"), "wait-healthy", "--connect", f"{address}:7000")
+
+
+async def test_a_client_tries_the_next_address_of_a_name_if_the_first_is_silent(tmp_path: Path) -> None:
+    async with hosts(tmp_path, 2) as (one, two), AsyncExitStack() as stack:
+        stack.push_async_callback((await one.serve(tmp_path, "--host", NAMES["dht-1"], "--insecure")).end)
+        # The resolver prefers the address that is closest to the client's own. Its frames reach no interface.
+        await two.run("ip", "neighbour", "add", f"{SUBNET}.3", "lladdr", "02:00:00:00:00:01", "dev", "eth0")
+        (tmp_path / "dht-2.hosts").write_text(f"{SUBNET}.3 both\n{SUBNET}.1 both\n")
+        assert (await two.run("getent", "ahosts", "both")).startswith(f"{SUBNET}.3")
+        command = Path(sys.executable).with_name("agi-dht"), "put", "k", "v", "--connect", "both:7000"
+        await two.run("env", "AGI_DHT_INSECURE=1", *command)
+
+
+async def test_a_machine_with_two_names_in_a_host_list_gets_one_node(tmp_path: Path) -> None:
+    async with hosts(tmp_path, 3) as machines:
+        name_all(tmp_path, NAMES)
+        routes = "".join(f'*{host.name[-1]}) exec {shlex.join(host.inside())} "$@";; ' for host in machines)
+        (tmp_path / "rsh").write_text(f"host=$1; shift; case $host in {routes}esac")
+        listed = ",".join(word for name, address in NAMES.items() for word in (address, name))
+        command = Path(sys.executable).with_name("agi-dht")
+        options = "--hosts", listed, "--max-hosts", 3, "--rsh", f"sh {tmp_path}/rsh"
+        topology = json.loads(await machines[0].run(command, "launch", *options, "--", command, "topology", "--json"))
+        assert sorted(member["address"].partition(":")[0] for member in topology["members"]) == [*NAMES.values()]
 
 
 async def test_wildcard_host_binds_every_port_on_all_addresses(tmp_path: Path) -> None:

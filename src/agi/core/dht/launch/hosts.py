@@ -12,14 +12,11 @@ import msgspec
 
 from agi.core.dht.errors import ConfigError
 from agi.core.dht.launch import slurm
-from agi.core.dht.launch.messages import MEMBER, LaunchCommand, Seat
+from agi.core.dht.launch.messages import MEMBER, NEIGHBOURS, LaunchCommand, Seat
 from agi.core.dht.launch.placement import balanced_zones, choose_hosts
 from agi.core.dht.launch.stored import StoredCluster
 
 REMOTE_SHELL = "ssh -o BatchMode=yes"
-NEIGHBOURS = 3
-"""How many other hosts each node looks up a route to, in order to find its own IP address. One is not enough, because
-it may be down."""
 SHOWN = 4
 _TASKS = {"SLURM_STEP_NUM_TASKS": "srun", "PMI_SIZE": "mpiexec", "OMPI_COMM_WORLD_SIZE": "mpiexec"}
 """Variables that hold the number of tasks started by a parallel launcher."""

@@ -11,6 +11,9 @@ TERMINATED = b'{"signal": "TERM"}'
 """The line with which a member reports a SIGTERM. The launcher may be outside the job, and get none."""
 MEMBER = tuple(module_command("agi.core.dht.launch.member"))
 """The command that starts a member."""
+NEIGHBOURS = 3
+"""How many other hosts each node looks up a route to, in order to find its own IP address. One is not enough, because
+it may be down."""
 
 
 class Seat(msgspec.Struct):
@@ -70,11 +73,17 @@ def node_id(rank: int) -> str:
 
 class MemberPlace(msgspec.Struct, tag="place"):
     """The message in which a node's supervisor process tells `agi-dht launch` the address at which the node will
-    listen."""
+    listen.
+
+    Attributes:
+        host: the host's name in the launch's list.
+        machine: identifies the host, whichever of its names the list has.
+    """
 
     rank: int
     host: str
     address: str
+    machine: str = ""
 
     @property
     def node_id(self) -> str:

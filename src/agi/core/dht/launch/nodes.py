@@ -51,6 +51,18 @@ share that load."""
 LINE_BYTES_MAX = 1 << 20
 
 
+class ListedTwice(Exception):
+    """The list of hosts has several names for one machine. No node has started.
+
+    Attributes:
+        aliases: the first name of the same machine, for each later one.
+    """
+
+    def __init__(self, aliases: dict[str, str]) -> None:
+        super().__init__(", ".join(f"{alias} is {first}" for alias, first in aliases.items()))
+        self.aliases = aliases
+
+
 class LaunchedNodes:
     """The running nodes of one `agi-dht launch`. The constructor starts a supervisor process for each node.
 
@@ -110,11 +122,12 @@ class LaunchedNodes:
         return ",".join(address for _, _, address in sorted(turns)[:CONNECT_MAX])
 
     async def form(self, timeout_s: float) -> None:
-        """Waits until all nodes are ready. Raises NotReady, or DHTError if a node exits."""
+        """Waits until all nodes are ready. Raises NotReady, ListedTwice, or DHTError if a node exits."""
         deadline = time.monotonic() + timeout_s
         async with self._listening() as messages:
             self.members = await self._gather(messages, timeout_s)
-            self._check()
+            self._check_machines()
+            self._check_addresses()
             if warning := self._stored.check_hosts(self.members):
                 sys.stderr.write(f"{warning}\n")
             certificates = self._certificates()
@@ -262,7 +275,17 @@ class LaunchedNodes:
             kind = ConfigError if message.code == ConfigError.exit_code else DHTError
             raise kind(f"the node on {message.host} exited with code {message.code}: {why}")
 
-    def _check(self) -> None:
+    def _check_machines(self) -> None:
+        """Raises ListedTwice. Only the members can tell, because DNS knows neither ssh's aliases nor which addresses
+        share a machine. Slurm's hosts are taken as they are."""
+        if self._places.orders[0].seat is None:
+            return
+        names: dict[str, str] = {}
+        firsts = {each.host: names.setdefault(each.machine or each.host, each.host) for each in self.members}
+        if aliases := {host: first for host, first in firsts.items() if host != first}:
+            raise ListedTwice(aliases)
+
+    def _check_addresses(self) -> None:
         """Raises ConfigError if a host in a multi-host launch found only a loopback address."""
         alone = next((each for each in self.members if is_loopback(parse_address(each.address)[0])), None)
         if alone is not None and (self._places.omits_hosts or len({each.host for each in self.members}) > 1):
