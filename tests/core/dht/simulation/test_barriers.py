@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import subprocess
-import sys
 from functools import partial
 from unittest import mock
 
@@ -12,7 +10,6 @@ import pytest
 
 from agi.core.dht.client.ranks import barrier, tree
 from agi.core.dht.client.ranks.barrier import Barrier
-from agi.core.dht.client.ranks.environment import Rank, rank_of
 from agi.core.dht.errors import DHTError, InvalidRequest, TimedOut
 from agi.core.dht.testing import quiet_logs, run_simulation
 from agi.core.dht.testing.simulation import free_clients
@@ -126,66 +123,26 @@ def test_the_cost_per_rank_does_not_grow():
     assert large.repeated_messages < min(large.first_messages, 2 * small.repeated_messages)
 
 
-SLURM = "SLURM_PROCID=1 SLURM_NTASKS=2 SLURM_JOB_ID=7 SLURM_STEP_ID=0"
+def test_a_group_that_may_span_jobs_is_told_while_it_waits_for_the_first_time(monkeypatch):
+    monkeypatch.setenv("SLURM_JOB_ID", "7")
+    warn = mock.Mock()
+    monkeypatch.setattr(barrier._log, "warning", warn)
 
+    async def early(client):
+        for name in "first", "second":
+            await client.barrier(name, rank=0, size=2)
+            assert warn.call_count == 1
+        await client.barrier("larger", rank=0, size=3, timeout=5)
 
-@pytest.mark.parametrize(
-    ("variables", "expected"),
-    [
-        (SLURM, Rank(1, 2, "7.0")),
-        (f"{SLURM} RANK=1 WORLD_SIZE=2", Rank(1, 2, "7.0")),
-        (f"{SLURM} RANK=5 WORLD_SIZE=8 TORCHELASTIC_RUN_ID=x", Rank(5, 8, "7.x")),
-        (f"{SLURM} OMPI_COMM_WORLD_RANK=5 OMPI_COMM_WORLD_SIZE=8", Rank(5, 8, "7")),
-        ("PMI_RANK=0 PMI_SIZE=3", Rank(0, 3)),
-        (f"{SLURM} RANK=5 WORLD_SIZE=8", None),
-        ("RANK=first WORLD_SIZE=8", None),
-        ("RANK=0", None),
-    ],
-)
-def test_the_innermost_launcher_gives_the_rank(variables, expected):
-    environ = dict(each.split("=") for each in variables.split())
-    assert rank_of(2, 9, environ) == Rank(2, 9)  # It spans launches.
-    assert rank_of(1, 2, environ) == Rank(1, 2, expected.job if expected else "")
-    if expected:
-        assert rank_of(None, None, environ) == expected
-    else:
-        with pytest.raises(InvalidRequest, match="pass rank= and size="):
-            rank_of(None, None, environ)
+    async def late(client):
+        for name in "first", "second":
+            await asyncio.sleep(2 * barrier.ADVISE_S)
+            await client.barrier(name, rank=1, size=2)
 
-
-@pytest.mark.parametrize(
-    "variables",
-    [
-        "SLURM_PROCID={rank} SLURM_NTASKS=2 SLURM_JOB_ID={job} SLURM_STEP_ID=0",
-        "SLURM_PROCID={rank} SLURM_NTASKS=2 SLURM_JOB_ID=7 SLURM_STEP_ID={job}",
-        "OMPI_COMM_WORLD_RANK={rank} OMPI_COMM_WORLD_SIZE=2 PMIX_NAMESPACE={job}",
-        "PMI_RANK={rank} PMI_SIZE=2 PMI_JOBID={job}",
-        "RANK={rank} WORLD_SIZE=2 TORCHELASTIC_RUN_ID={job}",
-        "RANK={rank} WORLD_SIZE=2 TORCHELASTIC_RUN_ID=none MASTER_ADDR=n{job} MASTER_PORT=29500 HOST=h{rank}",
-        "RANK={rank} WORLD_SIZE=2 TORCHELASTIC_RUN_ID=none SLURM_JOB_ID=7 MASTER_ADDR=n MASTER_PORT={job}",
-        "RANK={rank} WORLD_SIZE=2 LOCAL_WORLD_SIZE=2 MASTER_ADDR=localhost MASTER_PORT=29500 HOST=h{job}",
-    ],
-)
-def test_the_ranks_of_a_job_share_an_id_that_no_other_job_has(variables):
-    def ids(job):
-        for rank in range(2):
-            environ = dict(each.split("=") for each in variables.format(job=job, rank=rank).split())
-            with mock.patch("socket.gethostname", return_value=environ.get("HOST", "h")):
-                yield from (rank_of(*given, environ).job for given in ((None, None), (rank, 2)))
-
-    assert len({*ids(1)}) == len({*ids(2)}) == 1
-    assert {*ids(1)} != {*ids(2)}
-
-
-@pytest.mark.linux
-@pytest.mark.real_time
-def test_the_id_of_an_mpich_job_is_the_address_of_its_mpiexec(tmp_path):
-    proxy = tmp_path / "hydra_pmi_proxy"
-    proxy.symlink_to("/bin/sh")
-    rank = "import os, agi.core.dht.client.ranks.environment as e; print(e.rank_of(None, None, os.environ).job)"
-    wrapper = f"(PMI_RANK=0 PMI_SIZE=2 MPI_LOCALNRANKS=2 {sys.executable} -c '{rank}'; true); true"
-    output = subprocess.check_output([proxy, "-c", wrapper, "--control-port", "login:40931"], env={}, text=True)
-    assert output == "login:40931\n"
+    error, _ = outcomes(early, late)
+    assert "set AGI_DHT_JOB" in warn.call_args.args[-1]
+    assert isinstance(error, TimedOut)
+    assert "set AGI_DHT_JOB" in str(error)
 
 
 @pytest.mark.parametrize("level", ["ONE", "QUORUM", "ALL", "LINEARIZABLE"])

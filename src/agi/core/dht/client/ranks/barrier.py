@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import math
 import secrets
 from collections.abc import Iterable
@@ -15,7 +16,7 @@ from msgspec.structs import replace
 
 from agi.core.dht.client.api.base import KeyValueClient, core_of
 from agi.core.dht.client.core import record_reads
-from agi.core.dht.client.ranks.environment import Rank
+from agi.core.dht.client.ranks.environment import JOB_VARIABLE, Rank
 from agi.core.dht.client.ranks.patient import KeyFollower, patiently
 from agi.core.dht.client.ranks.tree import (
     Arrival,
@@ -35,6 +36,8 @@ from agi.core.dht.types import Consistency, Entry, encode_key
 
 R = TypeVar("R", Arrival, Release)
 
+_log = logging.getLogger("agi.core.dht.client")
+
 KEEP_S = 900.0
 RENEW_S = 60.0
 """The TTL of a barrier's keys, and how often a waiting rank writes its arrival again."""
@@ -48,6 +51,9 @@ TAKEOVERS_MAX = 3
 SEARCH_S = 2.0
 SEARCH_PARENTS = 64
 """The limits of the search for missing ranks after a timeout."""
+ADVISE_S = 10.0
+"""How long a rank whose group may span jobs waits at its first step before it says so."""
+SPANNING_ADVICE = f"If some ranks are outside this job, set {JOB_VARIABLE} to the same value for all"
 
 
 class Barrier:
@@ -73,6 +79,8 @@ class Barrier:
         self._token = b""
         self._arrivals: dict[int, Arrival] | None = None
         self._outcome: Outcome | None = None
+        self.may_span_jobs = rank.may_span_jobs
+        """True until a step has shown that all ranks have this job's id."""
 
     @property
     def is_unfinished(self) -> bool:
@@ -90,19 +98,27 @@ class Barrier:
                 raise InvalidRequest(f"rank {self._rank.number} is already waiting at {self._name!r}: use another name")
             await asyncio.sleep(POLL_MIN_S)  # An interrupted call is still unwinding.
         self._running = asyncio.current_task()
+        advice = asyncio.get_running_loop().call_later(ADVISE_S, self._advise) if self.may_span_jobs else None
         try:
             async with asyncio.timeout(seconds):
                 outcome = await self._step(value, min(HEARTBEAT_S, seconds / 4))
         except TimeoutError:
             raise await self._timeout_error(seconds) from None
         finally:
+            if advice is not None:
+                advice.cancel()
             self._running = None
             if self.is_unfinished:
                 self._version = 0  # The children that have arrived so far may be gone by the next call.
                 await self.close()
+        self.may_span_jobs = False
         if outcome.error:
             raise InvalidRequest(f"all ranks must make the same call at {self._name!r}: {outcome.error}")
         return outcome.values
+
+    def _advise(self) -> None:
+        own = self._rank
+        _log.warning("rank %d is waiting at %r in job %r. %s", own.number, self._name, own.job, SPANNING_ADVICE)
 
     async def _step(self, value: bytes | None, report_s: float) -> Outcome:
         self._token = self._token or secrets.token_bytes(8)
@@ -236,13 +252,16 @@ class Barrier:
         job = f" in job {self._rank.job!r}" if self._rank.job else ""
         what = f"{self._name!r} timed out after {seconds:g} s{job}{other_call and f' ({other_call} last)'}"
         if missing:
-            return TimedOut(f"{what}; missing ranks: {as_ranges(missing)}{', and perhaps more' * bool(parents)}")
+            more = ", and perhaps more" if parents else ""
+            advice = f". {SPANNING_ADVICE}" if self.may_span_jobs else ""
+            return TimedOut(f"{what}; missing ranks: {as_ranges(missing)}{more}{advice}")
         return TimedOut(f"{what}; {'the cluster is not responding' if parents else 'a rank has left after it arrived'}")
 
     async def _search(self, parents: list[int], missing: list[int]) -> str:
         """Replaces the last of `parents` with those of its children that are waited for. Returns any disagreement."""
         parent = parents[-1]
-        (own, size, _) = self._rank
+        own = self._rank.number
+        size = self._rank.size
         release = (await self._read(Release, [parent])).get(parent, Release())
         arrivals = await self._read(Arrival, [parent, *children_of(parent, size)])
         parents.pop()

@@ -31,14 +31,23 @@ class RankCalls(CallGroup):
         """Waits until all ranks of a job have called this with the same name (docs/hpc.md).
 
         A name can be used again, in a loop or by a later run. After a timeout or an interruption, this client's next
-        call with that name continues the same step.
+        call with that name continues the same step, so pass `all_gather` the same value. Give a smaller group its own
+        name, or it rewrites the larger group's last list at every step.
+
+        Ranks meet only those of their own job, whose id the variable AGI_DHT_JOB overrides. Set it also if the hosts
+        of a torchrun job give different --master-addr names.
+
+        The keys start with `barrier:NAME:`, so a role must be able to read and write that prefix. They expire 15
+        minutes after the name was last used.
 
         Args:
-            rank: this process's number, from 0. The default is from the variables of torchrun, MPI or Slurm.
+            rank: this process's number, from 0. The default is from the variables of the job's launcher.
             size: the number of ranks, with the same default.
             timeout: in seconds. The default is 30 minutes.
 
-        Raises TimedOut, which names the missing ranks, and InvalidRequest if the ranks disagree about the size.
+        Raises TimedOut, which takes up to 2 s more to name the missing ranks. Raises InvalidRequest if the job cannot
+        be told from others, or if the ranks disagree about the size. A rank that arrives after such a disagreement, or
+        whose number is too high for the others' size, times out instead, with both sizes in the error.
         """
         await self._meet("barrier", name, None, rank_of(rank, size, os.environ), timeout)
 
@@ -96,12 +105,15 @@ class RankCalls(CallGroup):
         seconds = _seconds(timeout)
         barriers = self._barriers
         which = (name, rank, method)
+        has_met = any(each[1] == rank and not barriers[each].may_span_jobs for each in barriers)
         idle = [each for each in barriers if each != which and not barriers[each].is_unfinished]
         for each in idle:
             # The state of another size or method is outdated once this call has written the same keys.
             if len(barriers) > IDLE_BARRIERS_MAX or (each[0], each[1].number) == (name, rank.number):
                 await barriers.pop(each).close()
         barriers[which] = barriers.pop(which) if which in barriers else Barrier(cast(KeyValueClient, self), *which)
+        if has_met:
+            barriers[which].may_span_jobs = False
         return await barriers[which].step(value, seconds)
 
 

@@ -1,0 +1,137 @@
+"""The rank and the job that a process derives from its launcher's variables. tests/deployments has real launchers."""
+
+from __future__ import annotations
+
+import itertools
+import subprocess
+import sys
+from unittest import mock
+
+import pytest
+
+from agi.core.dht.client.ranks.environment import Rank, rank_of
+from agi.core.dht.errors import InvalidRequest
+
+SLURM = "SLURM_PROCID=1 SLURM_NTASKS=2 SLURM_JOB_ID=7 SLURM_STEP_ID=0"
+TORCH = "RANK={rank} WORLD_SIZE=2"
+PMI = "PMI_RANK={rank} PMI_SIZE=2"
+LAUNCHES = [
+    "SLURM_PROCID={rank} SLURM_NTASKS=2 SLURM_JOB_ID={job} SLURM_STEP_ID=0",
+    "SLURM_PROCID={rank} SLURM_NTASKS=2 SLURM_JOB_ID=7 SLURM_STEP_ID={job}",
+    "OMPI_COMM_WORLD_RANK={rank} OMPI_COMM_WORLD_SIZE=2 PMIX_NAMESPACE={job} {first}PBS_JOBID=7",
+    f"{PMI} PMI_JOBID={{job}}",
+    f"{PMI} MPI_LOCALNRANKS=1 I_MPI_HYDRA_UUID={{job}} PBS_JOBID=7",
+    f"{PMI} FLUX_JOB_ID={{job}} SLURM_JOB_ID=7 SLURM_PROCID={{rank}} SLURM_NTASKS=9",
+    f"{PMI} FLUX_JOB_ID=f1 FLUX_JOB_ID_PATH=/{{job}}/f1",
+    f"{PMI} LSB_JOBID={{job}}",
+    f"{PMI} LSB_JOBID=7 LSB_JOBINDEX={{job}}",
+    f"{TORCH} TORCHELASTIC_RUN_ID={{job}}",
+    f"{TORCH} TORCHELASTIC_RUN_ID=reused MASTER_ADDR=n{{job}} MASTER_PORT=29500 {{first}}PBS_JOBID=7",
+    f"{TORCH} TORCHELASTIC_RUN_ID=reused MASTER_ADDR=n MASTER_PORT={{job}}",
+    f"{TORCH} TORCHELASTIC_RUN_ID=none MASTER_ADDR=h{{job}}0 {{first}}MASTER_ADDR=localhost HOST=h{{job}}{{rank}}",
+    f"{TORCH} TORCHELASTIC_RUN_ID=none SLURM_JOB_ID=7 MASTER_ADDR=n MASTER_PORT={{job}}",
+    f"{TORCH} LOCAL_WORLD_SIZE=2 MASTER_ADDR=localhost MASTER_PORT=29500 HOST=h{{job}}",
+    f"{TORCH} LOCAL_SIZE=2 CROSS_RANK=0 MASTER_ADDR=127.0.0.1 MASTER_PORT=29500 HOST=h{{job}}",
+    f"{TORCH} LOCAL_SIZE=2 CROSS_RANK=0 SLURM_JOB_ID={{job}} SLURM_PROCID=0 SLURM_NTASKS=1",
+]
+"""The variables of the ranks 0 and 1 of two jobs. Only the first host has those after `{first}`."""
+SCRIPTS = [
+    "SLURM_JOB_ID={job} SLURM_PROCID=0",
+    "SLURM_JOB_ID={job} SLURM_PROCID=0 SLURM_NTASKS=1 SLURM_STEP_ID={rank}",
+    "PBS_JOBID={job}.server",
+    "LSB_JOBID={job} LSB_JOBINDEX=0",
+    "JOB_ID={job} SGE_TASK_ID=undefined",
+    "PMI_RANK=0 PMI_SIZE=1 FLUX_JOB_ID={job} SLURM_JOB_ID=7",
+    "OMPI_COMM_WORLD_RANK=0 OMPI_COMM_WORLD_SIZE=1 PMIX_NAMESPACE={job}",
+]
+"""Those of jobs that start two processes by themselves."""
+
+
+def environment(variables, **values):
+    first = "elsewhere_" if values.get("rank") else ""
+    return dict(each.split("=") for each in variables.format(first=first, **values).split())
+
+
+@pytest.mark.parametrize(
+    ("variables", "expected"),
+    [
+        (SLURM, Rank(1, 2, "7.0")),
+        (f"{SLURM} RANK=1 WORLD_SIZE=2", Rank(1, 2, "7.0")),
+        (f"{SLURM} RANK=5 WORLD_SIZE=8 TORCHELASTIC_RUN_ID=x", Rank(5, 8, "7.x")),
+        (f"{SLURM} OMPI_COMM_WORLD_RANK=5 OMPI_COMM_WORLD_SIZE=8", Rank(5, 8, "7")),
+        (f"{SLURM} RANK=5 WORLD_SIZE=8", None),
+        ("RANK=first WORLD_SIZE=8", None),
+        ("RANK=0", None),
+    ],
+)
+def test_the_innermost_launcher_gives_the_rank(variables, expected):
+    environ = environment(variables)
+    if expected:
+        assert rank_of(None, None, environ) == expected
+    else:
+        with pytest.raises(InvalidRequest, match="pass rank= and size="):
+            rank_of(None, None, environ)
+
+
+@pytest.mark.parametrize("variables", LAUNCHES + SCRIPTS)
+def test_the_ranks_of_a_job_share_an_id_that_no_other_job_has(variables):
+    ids = {1: set(), 2: set()}
+    for job, rank in itertools.product(ids, range(2)):
+        environ = environment(variables, job=job, rank=rank)
+        with mock.patch("socket.gethostname", return_value=environ.get("HOST", "h")):
+            ids[job].add(rank_of(rank, 2, environ).job)
+            if variables in LAUNCHES:
+                ids[job].add(rank_of(None, None, environ).job)
+            else:
+                assert rank_of(rank, 2, environ).may_span_jobs
+        assert rank_of(rank, 2, environ | {"AGI_DHT_JOB": "mine"}) == Rank(rank, 2, "mine")
+    assert len(ids[1]) == len(ids[2]) == 1
+    assert ids[1] != ids[2]
+
+
+def test_without_a_launcher_the_arguments_suffice():
+    assert rank_of(2, 9, {"JOB_ID": "of another program"}) == Rank(2, 9)
+
+
+@pytest.mark.parametrize("variables", [PMI, TORCH])
+@pytest.mark.parametrize("given", [(None, None), (1, 2)])
+def test_a_launcher_without_an_id_is_refused_unless_its_rank_is_alone(variables, given):
+    environ = environment(variables, rank=1)
+    with pytest.raises(InvalidRequest, match="AGI_DHT_JOB"):
+        rank_of(*given, environ)
+    assert rank_of(0, 1, environ) == Rank(0, 1)
+
+
+@pytest.mark.posix
+@pytest.mark.real_time
+@pytest.mark.parametrize(
+    "variables",
+    [
+        "SLURM_JOB_ID={job}{rank} SLURM_ARRAY_JOB_ID={job} SLURM_PROCID=0 SLURM_NTASKS=1",
+        "PBS_JOBID={job}[{rank}].server",
+        "LSB_JOBID={job} LSB_JOBINDEX={rank}",
+        "JOB_ID={job} SGE_TASK_ID={rank}",
+    ],
+)
+def test_in_an_array_a_larger_size_is_refused_with_a_working_value_for_each_reading(variables):
+    of_array, of_element = set(), set()
+    for job, element in itertools.product((7, 8), (1, 2)):
+        environ = environment(variables, job=job, rank=element)
+        with pytest.raises(InvalidRequest) as refusal:
+            rank_of(0, 2, environ)
+        settings = [word.removesuffix(".") for word in str(refusal.value).split() if word.startswith("AGI_DHT_JOB=")]
+        for setting, values in zip(settings, (of_array, of_element), strict=True):
+            values.add(subprocess.check_output(["sh", "-c", f"{setting}; echo $AGI_DHT_JOB"], env=environ, text=True))
+    assert of_array == {"7\n", "8\n"}
+    assert len(of_element) == 4
+
+
+@pytest.mark.linux
+@pytest.mark.real_time
+def test_the_id_of_an_mpich_job_is_the_address_of_its_mpiexec(tmp_path):
+    proxy = tmp_path / "hydra_pmi_proxy"
+    proxy.symlink_to("/bin/sh")
+    rank = "import os, agi.core.dht.client.ranks.environment as e; print(e.rank_of(None, None, os.environ).job)"
+    wrapper = f"(PMI_RANK=0 PMI_SIZE=2 MPI_LOCALNRANKS=2 {sys.executable} -c '{rank}'; true); true"
+    output = subprocess.check_output([proxy, "-c", wrapper, "--control-port", "login:40931"], env={}, text=True)
+    assert output == "login:40931\n"
