@@ -33,7 +33,8 @@ from agi.core.dht.runtime.decoders import json_decoder
 from agi.core.dht.security.files import write_file
 from agi.core.dht.security.identity import identity_of
 from agi.core.dht.security.job_certificates import identity_for, make_shared_home, set_plaintext_nodes
-from agi.core.dht.storage.files import make_data_directory
+from agi.core.dht.storage.files import make_data_directory, refresh_directory
+from agi.core.dht.storage.host_lease import dead_host_advice
 from agi.core.dht.types import parse_address
 
 PROBE_TIMEOUT_S = 3.0
@@ -99,7 +100,7 @@ class LaunchClaim:
             if name is not None:
                 file = _discovery_file(name)
                 if not self._lock.enter_context(starting(str(file.parent), wait_s, f"{file.stem}.lock")):
-                    raise ConfigError(f"another launch named {name} has not formed its cluster within {wait_s:g} s")
+                    raise _not_formed(f"named {name}", wait_s, file.with_suffix(".lock"))
                 if (notice := _read(file)) is not None:
                     if _is_running(notice, file, wait_s):
                         self.found = notice
@@ -111,7 +112,7 @@ class LaunchClaim:
                     if was_open := make_data_directory(Path(data)):
                         sys.stderr.write(f"{was_open}\n")
                     if not self._lock.enter_context(starting(data, wait_s, DATA_LOCK)):
-                        raise ConfigError(f"another launch on {data} has not formed its cluster within {wait_s:g} s")
+                        raise _not_formed(f"on {data}", wait_s, Path(data, DATA_LOCK))
             holder = _notice_in_data_directory(data) if data else None
             if holder is not None and _is_running(holder, self._files[0], wait_s):
                 raise ConfigError(
@@ -168,6 +169,12 @@ class LaunchClaim:
                     file.unlink()
 
 
+def _not_formed(which: str, wait_s: float, lock: Path) -> ConfigError:
+    return ConfigError(
+        f"another launch {which} has not formed its cluster within {wait_s:g} s. {dead_host_advice(lock)}"
+    )
+
+
 def _discovery_file(name: str) -> Path:
     if not re.fullmatch(r"\w[\w.-]{0,63}", name, re.ASCII):
         raise ConfigError(f"--name must be 1 to 64 letters, digits, dots, hyphens or underscores; got {name!r}")
@@ -181,6 +188,7 @@ def _discovery_file(name: str) -> Path:
 
 
 def _read(file: Path) -> Notice | None:
+    refresh_directory(file.parent)
     try:
         return json_decoder(Notice)(file.read_bytes())
     except (OSError, msgspec.MsgspecError):

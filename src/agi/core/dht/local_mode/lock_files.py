@@ -19,7 +19,7 @@ from typing import Any
 from agi.core.dht import system
 from agi.core.dht.local_mode.sharing import share
 from agi.core.dht.storage.dir_lock import is_locked
-from agi.core.dht.storage.files import is_database_file, is_system_file
+from agi.core.dht.storage.files import is_database_file, is_system_file, refresh_directory
 
 SOCKET = "dht.sock"
 LOCK = "dht.lock"
@@ -50,6 +50,7 @@ def listener(directory: str) -> int | None:
 
 def holder_of(directory: str) -> dict[str, Any]:
     """Returns the `pid`, `host` and, if any, `address` and `disk_id` that the directory's last node recorded."""
+    refresh_directory(directory)
     try:
         return dict(json.loads(Path(directory, HOLDER).read_text()))
     except (OSError, ValueError, TypeError):
@@ -141,6 +142,7 @@ def _try_lock(directory: str, name: str) -> int | None:
     share(directory, name)
     try:
         system.lock_for_process(file)
+        refresh_directory(directory)  # The previous holder may have been on another host.
         if path.exists() and os.path.samestat(os.fstat(file), path.stat()):
             return file  # Otherwise the previous holder unlinked it after a failed start.
     except OSError as error:

@@ -97,6 +97,32 @@ def is_held_elsewhere(directory: Path) -> bool:
     return bool(_watch(directory)[0])
 
 
+def refuse_silent_holder(directory: Path) -> None:
+    """Raises FolderUnusable if a host that has stopped renewing its lease still holds the store's lock. Blocks for
+    up to SILENT_S."""
+    with contextlib.suppress(OSError):
+        _refuse_if_locked(directory, _watch(directory)[1])
+
+
+def _refuse_if_locked(directory: Path, expired: set[_Seen]) -> None:
+    """A lock that spans hosts outranks an expired lease, because its holder may be only frozen or cut off."""
+    lock = directory.absolute() / "LOCK"
+    with contextlib.suppress(FileNotFoundError):
+        if expired and system.is_locked(lock):
+            raise FolderUnusable(
+                f"cannot open {directory.absolute()}: {max(expired).holder} has locked it, but has been silent for "
+                f"{SILENT_S:g} s. {dead_host_advice(lock)}"
+            )
+
+
+def dead_host_advice(lock: Path) -> str:
+    """Returns the sentences that say how to free a lock file whose holder's host may have died."""
+    return (
+        "NFS keeps the locks of a dead host: version 4 for about 90 s, and version 3 until that host is back. Only if "
+        f"you are sure that the host is down, run `rm {system.quote(lock)}`"
+    )
+
+
 def has_foreign_lease(directory: Path) -> bool:
     """Whether another host may have the directory open. Does not wait to find out."""
     try:
@@ -152,9 +178,7 @@ class HostLease:
         until = system.boottime() + 2 * SILENT_S
         while True:
             holder, expired = _watch(directory)
-            with contextlib.suppress(FileNotFoundError):
-                if expired and system.is_locked(directory / "LOCK"):  # Locks do span hosts, and the holder is frozen.
-                    holder = max(expired).holder
+            _refuse_if_locked(directory, expired)
             if holder or system.boottime() > until:
                 raise FolderUnusable(
                     f"cannot open {directory.absolute()}: {holder or 'another process'} has this directory open; "
