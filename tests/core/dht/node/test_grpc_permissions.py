@@ -38,6 +38,7 @@ CALLS: dict[str, tuple[str, Callable[[Any], Awaitable[Any]]]] = {
     "SubmitJob": ("write", lambda stub: stub.SubmitJob(pb.SubmitJobRequest(queue="q", body=b"job"))),
     "GetJob": ("read", lambda stub: stub.GetJob(pb.GetJobRequest(queue="q", id="0" * 24))),
     "CancelJob": ("write", lambda stub: stub.CancelJob(pb.CancelJobRequest(queue="q", id="0" * 24))),
+    "ResolveJob": ("write", lambda stub: stub.ResolveJob(pb.ResolveJobRequest(queue="q", key="k"))),
     "AcquireLock": ("write", lambda stub: stub.AcquireLock(pb.AcquireLockRequest(**HELD))),
     "RenewLock": ("write", lambda stub: stub.RenewLock(pb.RenewLockRequest(**HELD))),
     "ReleaseLock": ("write", lambda stub: stub.ReleaseLock(pb.ReleaseLockRequest(**HELD))),

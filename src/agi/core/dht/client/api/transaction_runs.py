@@ -18,7 +18,7 @@ from agi.core.dht.parts.large import MARK as LARGE
 from agi.core.dht.parts.reassembly import MANIFESTS, reassemble
 from agi.core.dht.runtime.backoff import Backoff
 from agi.core.dht.runtime.call_clock import CallClock
-from agi.core.dht.transactions.attempt import KEYS_MAX, OUTCOME_TIMEOUT_MIN_S, Attempt, NewValue
+from agi.core.dht.transactions.attempt import BYTES_MAX, KEYS_MAX, OUTCOME_TIMEOUT_MIN_S, Attempt, NewValue
 from agi.core.dht.transactions.groups import FUNCTION_S, GroupMember, RunAlone, RunAloneWithoutLocks, Writes
 from agi.core.dht.transactions.heartbeats import HEARTBEAT_S
 from agi.core.dht.transactions.read_set import ReadValue
@@ -91,6 +91,7 @@ class Run:
         self.slack_s = 0.0
         self._reads = 0
         self._has_read_ahead = False
+        self._is_widened = False
         self._earlier: Writes = {}
         """The writes of the earlier members of its group."""
 
@@ -268,6 +269,22 @@ class Run:
             self.conflict = conflict
             raise
 
+    def widen(self, more_keys: int) -> None:
+        """Makes this a bulk transaction if its writes, or `more_keys` further keys, exceed the ordinary limits. Raises
+        Conflict if the function must start again for that, because it may have locks."""
+        if self._is_widened:
+            return
+        size = sum(len(new.value or b"") for new in self.written.values())
+        if len(self.read_keys.union(self.written)) + more_keys <= KEYS_MAX and size <= BYTES_MAX:
+            return
+        may_have_locks = self.member is not None or self.retries.locks_first
+        self.retries.alone = self.retries.is_bulk = True
+        if may_have_locks:
+            self.conflict = Conflict()
+            raise self.conflict
+        self.attempt.make_bulk()
+        self._is_widened = True
+
     @contextlib.contextmanager
     def waiting(self) -> Iterator[None]:
         member = self.member
@@ -331,6 +348,11 @@ class TransactionRetries:
         self._operation = "update"
         self._key_count = 0
 
+    @property
+    def locks_first(self) -> bool:
+        """Whether a run that is in no group locks keys before its function starts."""
+        return bool(self._keys) and not self.is_bulk
+
     def lock_first(self, key: bytes) -> None:
         """Makes the first run lock a key. It counts as a retry, so that any later run locks its keys in order (X8)."""
         self._keys = {key}
@@ -388,7 +410,7 @@ class TransactionRetries:
                 if self._keys and not self.alone:
                     run.member = self._join(self._keys)
                     await run.await_turn()
-                elif self._keys and not self.is_bulk:
+                elif self.locks_first:
                     await run.attempt.lock_keys(self._keys, first_retry=self._losses == 1)
                     if self._silent_s > 2 * HEARTBEAT_S:
                         await run.attempt.locks.extend_heartbeat_timeout(min(2 * self._silent_s, self.left_s))

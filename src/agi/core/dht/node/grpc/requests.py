@@ -169,7 +169,8 @@ def transact(request: pb.TransactRequest, call: ServiceCall) -> messages.Update:
 
 
 def queue(
-    request: pb.AddJobsRequest | pb.NextJobRequest | pb.SubmitJobRequest | pb.CancelJobRequest, call: ServiceCall
+    request: pb.AddJobsRequest | pb.NextJobRequest | pb.SubmitJobRequest | pb.CancelJobRequest | pb.ResolveJobRequest,
+    call: ServiceCall,
 ) -> messages.Update:
     """Returns a native message that writes to a job queue's key prefix. It is used only to check the caller's
     permissions; node/grpc/queues.py or node/grpc/jobs.py executes the request."""

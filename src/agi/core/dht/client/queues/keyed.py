@@ -1,0 +1,95 @@
+"""Decides what a submission does about the keys that already have jobs (J16, J17, J21)."""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Mapping
+from typing import Literal, TypeAlias
+
+from msgspec.structs import replace
+
+from agi.core.dht.errors import JobChanged
+from agi.core.dht.queues.digests import Inputs, digest_of
+from agi.core.dht.queues.records import JobRecord
+
+IfChanged: TypeAlias = Literal["raise", "rerun", "keep"]
+
+
+class Verdict(enum.Enum):
+    KEEP = enum.auto()
+    ADOPT = enum.auto()
+    """The stored inputs cannot be compared in full, so the record gets those of the submission."""
+    REPLACE = enum.auto()
+    REFUSE = enum.auto()
+
+
+class Comparison:
+    """Compares the jobs of one submission, by their entry ids, with the stored jobs of their keys.
+
+    Args:
+        inputs: those of each job. A job without them is never taken to have changed.
+
+    Attributes:
+        retried: for a job, the entry of the failed or cancelled job whose key it may take over.
+        outdated: the entries of stored jobs that have run after failures which no longer stand.
+    """
+
+    def __init__(self, inputs: Mapping[bytes, Inputs], if_changed: IfChanged, *, retry: bool) -> None:
+        self.inputs = inputs
+        self._if_changed = if_changed
+        self._retry = retry
+        self.retried: dict[bytes, bytes] = {}
+        self.outdated: set[bytes] = set()
+
+    def verdict(self, job: bytes, old: JobRecord) -> Verdict:
+        if old.is_unsuccessful and self.retried.get(job) == old.entry:
+            return Verdict.REPLACE
+        if (inputs := self.inputs.get(job)) is None or self._if_changed == "keep":
+            return Verdict.KEEP
+        if self._has_changed(job, old):
+            # With `retry`, a failed dependency may have got a new body, while this job still waits for others.
+            may_replace = self._retry and old.is_gated and not old.attempts and self._has_own_inputs(job, old)
+            return Verdict.REPLACE if may_replace or self._if_changed == "rerun" else Verdict.REFUSE
+        if old.entry in self.outdated:
+            return Verdict.REPLACE if self._retry or self._if_changed == "rerun" else Verdict.REFUSE
+        return Verdict.ADOPT if old.inputs is None or old.inputs.known != inputs.known else Verdict.KEEP
+
+    def _has_changed(self, job: bytes, old: JobRecord) -> bool:
+        return old.inputs is not None and old.inputs.differs_from(self.inputs[job])
+
+    def _has_own_inputs(self, job: bytes, old: JobRecord) -> bool:
+        """Returns whether the stored job differs at most in what lies upstream of it."""
+        return old.inputs is not None and not replace(old.inputs, known=b"").differs_from(self.inputs[job])
+
+    def digest(self, job: bytes, old: JobRecord | None) -> bytes:
+        """Returns the digest of a job that is about to be stored, in place of `old` if there is one."""
+        if (inputs := self.inputs.get(job)) is None:
+            return b""
+        if old is None or not old.digest:
+            return inputs.digest
+        if self._if_changed == "keep":
+            return old.digest
+        if self._has_changed(job, old):
+            return inputs.digest
+        return digest_of(old.digest + old.failures) if old.entry in self.outdated else old.digest
+
+    def refusal(self, queue: str, refused: Mapping[bytes, JobRecord]) -> JobChanged:
+        job, old = next(iter(refused.items()))
+        inputs = self.inputs[job]
+        assert old.inputs is not None
+        hint = ""
+        if not old.inputs.has_body_of(inputs):
+            cause = "has another body"
+            if not (inputs.value and old.inputs.value):
+                hint = ". Bodies are compared as bytes, so an encoding that varies, as a pickle may, can be the cause"
+        elif old.inputs.after != inputs.after:
+            cause = "has other dependencies"
+        elif self._has_changed(job, old):
+            cause = "depends on jobs that have changed"
+        else:
+            cause = "ran after unsuccessful jobs that were retried since"
+        others = f", and {len(refused) - 1} more have changed" if len(refused) > 1 else ""
+        return JobChanged(
+            f"in queue {queue!r:.100}, the job with the key {old.key!r:.100} {cause}{others}. "
+            f'Pass if_changed="rerun" to replace such jobs, or "keep" if their keys only deduplicate{hint}'
+        )
