@@ -348,7 +348,7 @@ def test_submitted_jobs_are_listed_shown_and_cancelled(dht: Any, cluster: Any) -
         assert dht("queue", "followed", "--job", counted).text.endswith("\n{'words': 2}\n")
         assert "has no job" in dht("queue", "followed", "--job", "0" * 24).err
 
-        assert "hexadecimal" in dht("queue", "followed", "--cancel", waiting, "--cancel", "7").err
+        assert "no job with the key '7'" in dht("queue", "followed", "--cancel", "7").text
         assert queue.handle(waiting).status().state == "waiting"
         assert dht("queue", "followed", "--cancel", waiting).code == 0
         several = [word for job_id in (counted, "0" * 24, running) for word in ("--cancel", job_id)]
@@ -362,6 +362,21 @@ def test_submitted_jobs_are_listed_shown_and_cancelled(dht: Any, cluster: Any) -
         assert "paused" in dht("queue", "followed").text
         assert dht("queue", "followed", "--resume").code == 0
         assert queue.take(timeout=0).id == failed
+
+
+def test_a_job_is_resolved_or_cancelled_by_its_key(dht: Any, cluster: Any) -> None:
+    with SyncDHTClient.open(cluster.connect) as client:
+        queue = client.queue("approvals")
+        keys = ["run 7/approval", "a" * 24, "other"]  # The second looks like an id.
+        approval, plain, other = queue.submit_many([b""] * 3, keys=keys, delay=3600)
+        run = queue.submit(b"", after=[approval])
+        assert dht("queue", "approvals", "--resolve", keys[0], "--result", "yes").code == 0
+        assert dht("queue", "approvals", "--resolve", approval.id, "--result", "no").code == 26
+        assert dht("queue", "approvals", "--resolve", keys[1]).code == 0
+        assert dht("queue", "approvals", "--cancel", "other").code == 0
+        assert "only to --resolve" in dht("queue", "approvals", "--result", "yes").err
+        assert (approval.result(0), plain.result(0), other.status().state) == (b"yes", None, "cancelled")
+        assert queue.take(timeout=10).id == run.id
 
 
 def test_a_job_that_was_handed_back_is_listed_as_waiting(
