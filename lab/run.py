@@ -30,6 +30,7 @@ from lab.swarm.run import run_swarm, shrink
 from lab.workers import in_processes
 from lab.workloads.formation import run_formation
 from lab.workloads.job_graphs import run_graphs
+from lab.workloads.job_runs import run_runs
 from lab.workloads.maps import run_maps
 from lab.workloads.one_round import run_commits
 from lab.workloads.queue_programs import run_program
@@ -52,6 +53,7 @@ WORKLOADS: dict[str, tuple[Callable[..., Report], str]] = {
     "queues": (run_queues, "a job queue"),
     "submitted": (run_submitted, "submitted jobs"),
     "graphs": (run_graphs, "jobs with dependencies"),
+    "runs": (run_runs, "competing scripts, children and cascading cancellations"),
     "maps": (run_maps, "busy calls of map"),
     "programs": (run_program, "queue programs beside their specification"),
     "searches": (run_searches, "vector search"),

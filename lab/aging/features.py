@@ -170,6 +170,24 @@ async def job_graphs(client: DHTClient, n: int) -> None:
 
 
 @feature
+async def job_runs(client: DHTClient, n: int) -> None:
+    """Replaces and prunes jobs with large results, resolves an approval, and cancels a run with its child."""
+    queue = client.queue("runs")
+    for body in (b"old", b"new"):
+        part = await queue.submit(body, key=f"part {n}", if_changed="rerun")
+        await part.resolve(bytes(70_000))
+    root = await queue.submit(b"", key=f"run {n}", after=[part], any_outcome=True, result_ttl=TTL_S)
+    job = await queue.take(timeout=WAIT_S)
+    assert job is not None
+    children = await queue.submit_many([b"", b""], keys=[f"approval {n}", f"child {n}"], delay=0.5, result_ttl=TTL_S)
+    await job.postpone(after=children)
+    assert await queue.handle(key=f"approval {n}").resolve(b"yes")
+    assert await root.cancel(dependencies=True)
+    await queue.work(lambda _: asyncio.sleep(0), idle=1)
+    assert await queue.prune(children[:1]) >= 3
+
+
+@feature
 async def semaphores(client: DHTClient, n: int) -> None:
     async with client.semaphore(f"slots-{n}", 2), client.semaphore(f"slots-{n}", 2):
         assert await client.semaphore(f"slots-{n}", 2).try_acquire() is None

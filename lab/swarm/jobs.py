@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from typing import Any
 
 from agi.core.dht import errors
-from agi.core.dht.client import Queue
+from agi.core.dht.client import JobHandle, Queue
 from agi.core.dht.queues.keys import PRIORITIES
+from agi.core.dht.runtime.tasks import all_of
 from lab.swarm.caller import Caller
 
 PERMITS = 2
@@ -144,6 +146,42 @@ async def join_jobs(caller: Caller) -> None:
         await asyncio.gather(worker, return_exceptions=True)
     if await caller.client.queues(queue.name) == []:
         caller.world.find("model", f"the queue {queue.name} is not listed")
+
+
+async def compete_for_jobs(caller: Caller) -> None:
+    """Two versions of a script replace each other's jobs in a private queue. The join waits for an approval."""
+    queue = caller.client.queue(caller.fresh(), lease=max(1.0, caller.timeout))
+    options: dict[str, Any] = {"if_changed": "rerun", "result_ttl": DAY_S, "timeout": caller.timeout}
+
+    async def run(body: bytes) -> bytes | None:
+        job = queue.current_job()
+        inputs = await job.dependencies()
+        if job.key != "join" or len(inputs) > 2:
+            return body + b"".join([await each.result(caller.timeout) for each in inputs])
+        approval = await queue.submit(b"", delay=DAY_S, timeout=caller.timeout)
+        await job.postpone(after=[approval])
+        await approval.resolve(b"!")
+        return None
+
+    async def script(version: bytes) -> list[JobHandle]:
+        await asyncio.sleep(caller.rng.random() * 0.05)
+        parts = await queue.submit_many([b"a", version], keys=["a", "b"], **options)
+        join = await queue.submit(b"", key="join", after=parts, **options)
+        with contextlib.suppress(errors.JobChanged, errors.JobFailed, errors.TimedOut):
+            if (result := await join.result(1.0)) != b"a" + version + b"!":
+                caller.world.find("model", f"version {version!r} of a script got the result {result!r}")
+        return [*parts, join]
+
+    worker = asyncio.create_task(queue.work(run, concurrency=2, grace=0.01))
+    try:
+        first, _ = await all_of(map(script, (b"1", b"2")))
+        await queue.handle(key="join").cancel(dependencies=True)
+        await queue.prune(first[:1])
+        await first[0].status()
+    finally:
+        queue.stop()
+        worker.cancel()
+        await asyncio.gather(worker, return_exceptions=True)
 
 
 async def configure_queue(caller: Caller) -> None:

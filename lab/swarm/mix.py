@@ -32,7 +32,15 @@ FEATURES: tuple[Family, ...] = (
     (features.large, features.read_immutable, features.put_fresh),
     (features.add_jobs, features.take_jobs, features.work, features.manage_queue, queue_backups.dump_queue),
     (features.add_jobs, features.work, queue_backups.dump_queue, queue_backups.lose_chunk),
-    (jobs.follow_jobs, jobs.steer_jobs, jobs.map_jobs, jobs.join_jobs, jobs.configure_queue, jobs.hold_permit),
+    (
+        jobs.follow_jobs,
+        jobs.steer_jobs,
+        jobs.map_jobs,
+        jobs.join_jobs,
+        jobs.compete_for_jobs,
+        jobs.configure_queue,
+        jobs.hold_permit,
+    ),
     (features.search, features.manage_collection, arguments.typed_fields, arguments.invalid),
 )
 """Calls with keys of their own, which the calls of a family share."""
@@ -53,6 +61,7 @@ WAITS: set[Kind] = {
     jobs.follow_jobs,
     jobs.steer_jobs,
     jobs.join_jobs,
+    jobs.compete_for_jobs,
     jobs.map_jobs,
     features.manage_collection,
     features.repair,

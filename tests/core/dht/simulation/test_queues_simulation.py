@@ -12,6 +12,7 @@ from agi.core.dht.client.queues.attempts import Attempt
 from agi.core.dht.client.queues.map_outcomes import MapOutcomes
 from agi.core.dht.queues.submitted import JobRecords
 from lab.workloads.job_graphs import run_graphs
+from lab.workloads.job_runs import run_runs
 from lab.workloads.maps import run_maps
 from lab.workloads.queues import run_queues
 from lab.workloads.submitted_jobs import run_submitted
@@ -55,6 +56,15 @@ def test_graphs_of_jobs_keep_their_guarantees_under_faults(seed: int) -> None:
     report = run_graphs(seed)
     assert not report.findings, str(report)
     assert all(report.counts[name] for name in ("done", "inputs read", "deaths after a step")), str(report)
+
+
+@pytest.mark.heavy
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("seed", [1, 4])
+def test_competing_scripts_get_only_their_own_results_under_faults(seed: int) -> None:
+    report = run_runs(seed)
+    assert not report.findings, str(report)
+    assert all(report.counts[name] for name in ("results read", "postponements", "JobChanged")), str(report)
 
 
 def ids_in_any_order(self, first):

@@ -38,3 +38,21 @@ def test_an_older_worker_leaves_a_blocked_job_alone(tmp_path):
         assert jobs_done_by_older_worker("parts") == 1
         assert joins.work(lambda _: joins.current_job().dependencies()[0].result(0), idle=0) == 1
         assert blocked.result(0) == b"part"
+
+
+def test_a_worker_of_0_17_0_runs_a_campaign_that_is_not_refused_afterwards(tmp_path):
+    with LocalCluster(1, tmp_path) as cluster, cluster.client(timeout=30) as client:
+        queue = client.queue("jobs")
+
+        def script():
+            parts = queue.submit_many([b"."] * 20, keys=map(str, range(20)))
+            return queue.submit_many([b"join"] * 20, keys=[f"join {n}" for n in range(20)], after=parts)
+
+        script()
+        command = sys.executable, "-c", WORKER, cluster.addresses[0], "jobs"
+        environment = os.environ | {"PYTHONPATH": str(package("0.17.0"))}
+        assert subprocess.run(
+            command, env=environment, check=True, stdout=subprocess.PIPE, timeout=120
+        ).stdout.split() == [b"40"]
+        assert [each.result(0) for each in script() + script()] == [b"join"] * 40
+        assert queue.status().blocked == 0
