@@ -122,7 +122,9 @@ def test_a_stopping_node_answers_the_commands_that_it_has_received() -> None:
             assert replies.readline() == b"+PONG\r\n"
             os.kill(sidecar, signal.SIGTERM)  # Some supervisors signal every process.
             assert cluster.stop_node(0) == 0
-            assert replies.read() == b"+PONG\r\n".join(b":%d\r\n" % n for n in range(1, 201))
+            answered, blocked = replies.read().split(b"-ERR ")
+            assert answered == b"+PONG\r\n".join(b":%d\r\n" % n for n in range(1, 201))
+            assert blocked.startswith(b"this command took nothing"), "without a reply, the client would resend them all"
 
 
 def test_pubsub_and_pushes_reach_clients_at_other_nodes(cluster: ClusterOfThreads) -> None:

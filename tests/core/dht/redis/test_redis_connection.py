@@ -107,16 +107,16 @@ async def test_a_client_that_has_not_logged_in_gets_no_shared_room() -> None:
 
 
 @pytest.mark.real_time
-async def test_replies_above_the_limit_close_the_connection_with_a_reason(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_unread_replies_above_the_limit_fail_each_remaining_request(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(connection, "REPLIES_BYTES_MAX", 1_000_000)
     monkeypatch.setattr(connection, "STALLED_S", 0.2)
     async with Cluster(1, factor=1) as cluster:
         ask = Caller(await cluster.client())
-        replies, error, rest = (await replies_to(ask, PAIR * COUNT)).partition(b"-ERR too many unread replies")
-        assert error
-        assert rest.endswith(b"\r\n")
+        replies, *errors = (await replies_to(ask, PAIR * COUNT)).split(b"-ERR too many unread replies")
         assert len(replies) > 1_000_000
         assert (REPLY * COUNT).startswith(replies)
+        assert replies.count(b"+OK") + replies.count(VALUE) + len(errors) == 2 * COUNT, "or it would resend them all"
+        assert errors[-1].endswith(b"\r\n")
         assert await ask("PING") == "PONG"
         assert not Connection.unread
 

@@ -28,7 +28,7 @@ from agi.core.dht.redis.engine.command_table import LEFT_OUT, NODE_TOOLS
 from agi.core.dht.redis.engine.executor import Executor
 from agi.core.dht.redis.lua.worker import KeyCopy, ScriptRequest
 from agi.core.dht.redis.lua.worker import run as run_script
-from agi.core.dht.redis.resp.parser import Parser, ProtocolError
+from agi.core.dht.redis.resp.parser import Parser, RefusedRequest
 from agi.core.dht.redis.resp.replies import NO_LIST, RedisError, encode
 
 YEAR_S = 31_557_600
@@ -154,9 +154,8 @@ async def test_documented_size_limits(monkeypatch: pytest.MonkeyPatch) -> None:
             await ask(f"HSET {key} a {'x' * 9000} b {'x' * 9000}")
             assert (await ask.client.get(key)).startswith(HEADS) == is_tree, len(key)
         start = b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$%d\r\n"
-        assert not Parser(trusted=True).feed(start % ((64 << 20) - 100))
-        with pytest.raises(ProtocolError):
-            Parser(trusted=True).feed(start % ((64 << 20) + 1))
+        for size, kind in (((64 << 20) - 100, list), (64 << 20, RefusedRequest)):
+            assert [*map(type, Parser().feed(start % size + bytes(size + 2)))] == [kind]
         assert multi_key.CHUNKS_BYTES_MAX == 64 << 20
         monkeypatch.setattr(multi_key, "CHUNKS_BYTES_MAX", 500)
         await ask(f"RPUSH l {pairs(range(300))}")

@@ -7,11 +7,11 @@ import pytest
 from agi.core.dht.redis.resp import parser as requests
 from agi.core.dht.redis.resp.parser import (
     HTTP_ANSWER,
-    REQUEST_BYTES_MAX,
     TLS_ANSWER,
     NotRedis,
     Parser,
     ProtocolError,
+    RefusedRequest,
     split_line,
 )
 
@@ -44,14 +44,11 @@ def test_each_argument_of_a_long_request_is_parsed_once(monkeypatch: pytest.Monk
 @pytest.mark.parametrize(
     ("data", "said"),
     [
-        (b"*1000001\r\n", "invalid multibulk length"),
         (b"*1000000000000000000000000000000000000000", "too big mbulk count string"),
         (b"*x\r\n", "invalid multibulk length"),
-        (b"*1\r\n$%d\r\n" % (REQUEST_BYTES_MAX + 1), "invalid bulk length"),
         (b"*1\r\n$-1\r\n", "invalid bulk length"),
         (b"*1\r\n:1\r\n", "expected '$', got ':'"),
         (b"*1\r\n" + b"$" * 40, "too big bulk count string"),
-        (b"*2\r\n$%d\r\n%b\r\n$40000000\r\n" % (30_000_000, b"x" * 30_000_000), "request must be at most 64 MiB"),
         (b"x" * 70_000, "too big inline request"),
         (b'GET "k\r\n', "unbalanced quotes in request"),
     ],
@@ -60,6 +57,50 @@ def test_invalid_input_is_rejected_before_it_is_buffered(data: bytes, said: str)
     with pytest.raises(ProtocolError) as refused:
         Parser().feed(data)
     assert str(refused.value) == said
+
+
+def encoded(*words: bytes) -> bytes:
+    return b"*%d\r\n" % len(words) + b"".join(b"$%d\r\n%b\r\n" % (len(word), word) for word in words)
+
+
+@pytest.mark.parametrize("size", [1, 2, 7, 100, 100_000])
+@pytest.mark.parametrize(
+    ("words", "reason"),
+    [
+        ([b"SET", b"k", b"PING\r\n" * 5000], "at most 6000 bytes"),
+        ([b"SET", b"k", b"*1\r\n$4\r\nPING\r\n" * 2000, b"EX", b""], "at most 6000 bytes"),
+        ([b"MSET", *[b"x" * 2000] * 10], "at most 6000 bytes"),
+        ([b"DEL", *[b"k"] * 2000], "at most 20 arguments; got 2001"),
+    ],
+    ids=["last", "middle", "sum", "count"],
+)
+def test_an_oversized_request_is_discarded_as_it_arrives(
+    monkeypatch: pytest.MonkeyPatch, words: list[bytes], reason: str, size: int
+) -> None:
+    monkeypatch.setattr(requests, "REQUEST_BYTES_MAX", 6000)
+    monkeypatch.setattr(requests, "WORDS_MAX", 20)
+    data = STREAM + encoded(*words) + STREAM
+    parser = Parser()
+    found = []
+    for at in range(0, len(data), size):
+        found += parser.feed(data[at : at + size])
+        assert parser.held < 6000
+    refused = found.pop(len(REQUESTS))
+    assert isinstance(refused, RefusedRequest)
+    assert reason in refused.reason
+    assert found == REQUESTS * 2
+    assert not parser.is_inside_request
+
+
+def test_a_request_can_be_refused_after_any_of_its_bytes() -> None:
+    data = encoded(b"SET", b"k\r\n", b"", b"$1\r\nv")
+    for cut in range(len(b"*4\r\n"), len(data)):
+        parser = Parser()
+        assert parser.feed(data[:cut]) + parser.refuse("no room") == []
+        assert parser.is_inside_request
+        refused, *others = parser.feed(data[cut:] + STREAM)
+        assert isinstance(refused, RefusedRequest)
+        assert others == REQUESTS
 
 
 def test_unauthenticated_client_may_send_only_small_requests() -> None:

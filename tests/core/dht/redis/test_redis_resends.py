@@ -21,6 +21,7 @@ from agi.core.dht.redis import connection
 from agi.core.dht.redis.connection import Connection
 from agi.core.dht.redis.engine.executor import Executor, as_redis
 from agi.core.dht.redis.engine.resends import SPLIT_BYTES, SPLIT_S, causes_resend, without_resend
+from agi.core.dht.redis.resp import parser
 from agi.core.dht.redis.resp.replies import RedisError
 
 
@@ -29,18 +30,23 @@ class Peer:
 
     def __init__(self, caller: Caller) -> None:
         self.error: DHTError = Unavailable("no quorum")
-        self._heard = bytearray()
-        self.served = Connection(caller.session.port)
-        self.served.connection_made(Mock(get_extra_info=lambda _: None, write=self._heard.extend))
+        self.heard = bytearray()
+        self.port = caller.session.port
+        self.transport = Mock(get_extra_info=lambda _: None, write=self.heard.extend)
+        self.served = Connection(self.port)
+        self.served.connection_made(self.transport)
+
+    def send(self, burst: str) -> None:
+        self.served.data_received(burst.replace("|", "\r\n").encode() + b"\r\n")
 
     async def codes(self, *bursts: str, pause_s: float = 0.1) -> list[str]:
         """Sends bursts of commands with pauses in between, and returns the codes of the errors."""
-        self._heard.clear()
+        self.heard.clear()
         for burst in bursts:
-            self.served.data_received(burst.replace("|", "\r\n").encode() + b"\r\n")
+            self.send(burst)
             await asyncio.sleep(pause_s)
         await asyncio.sleep(3 * SPLIT_S)
-        return [line[1:].split()[0].decode() for line in self._heard.splitlines() if line.startswith(b"-")]
+        return [line[1:].split()[0].decode() for line in self.heard.splitlines() if line.startswith(b"-")]
 
 
 @pytest.fixture
@@ -86,6 +92,68 @@ async def test_loading_is_sent_only_without_other_writes_in_the_pipeline(peer: P
 async def test_a_worker_that_waits_for_each_reply_gets_loading(peer: Peer) -> None:
     assert await peer.codes("MULTI|INCR a|INCR b|EXEC", "GET down") == ["LOADING"]
     assert await peer.codes(f"SET a {'x' * SPLIT_BYTES}", "GET down", pause_s=2 * SPLIT_S) == ["LOADING"]
+
+
+@pytest.mark.parametrize("large", [0, 1])
+async def test_an_awaited_transaction_is_no_part_of_a_pipeline(peer: Peer, large: int) -> None:
+    """Celery's worker stores a task in one transaction, and acknowledges it in the next."""
+    first, second = (f"ECHO {'x' * (SPLIT_BYTES if place == large else 1)}" for place in range(2))
+    transaction = f"MULTI|{first}|INCR a|EXEC"
+    failing = f"MULTI|{second}|INCR down|EXEC"
+    assert await peer.codes(transaction, failing) == ["LOADING"]
+    assert await peer.codes(*transaction.split("|"), *failing.split("|")) == ["LOADING"]
+    assert await peer.codes(transaction, f"{second}|GET down") == ["LOADING"]
+    assert await peer.codes(f"{first}|INCR a", failing) == ["LOADING"]
+
+    assert await peer.codes(f"{transaction}|{failing}") == ["ERR"]
+    assert await peer.codes(f"{transaction}|PING", f"{second}|GET down") == ["ERR"]
+    assert await peer.codes(f"{transaction}|MULTI", f"{second}|INCR down|EXEC") == ["ERR"]
+    assert await peer.codes(f"{first}|INCR a", f"PING|{failing}") == ["ERR"]
+
+
+@pytest.mark.parametrize(
+    ("module", "limit"), [(parser, "REQUEST_BYTES_MAX"), (connection, "UNFINISHED_BYTES_MAX")], ids=["size", "buffer"]
+)
+async def test_a_request_without_room_gets_an_error_and_keeps_its_connection(
+    peer: Peer, monkeypatch: pytest.MonkeyPatch, module: Any, limit: str
+) -> None:
+    monkeypatch.setattr(module, limit, 80_000)
+    start, rest = f"*3|$3|SET|$1|k|$100002|{'x' * 90_000}", "x" * 10_000
+    assert await peer.codes(f"INCR a|{start}", f"{rest}|INCR a") == ["ERR"]
+    assert await peer.codes(f"MULTI|INCR a|{start}", f"{rest}|INCR a|EXEC") == ["ERR", "EXECABORT"]
+    assert await peer.codes("MGET a k") == []
+    assert peer.heard == b"*2\r\n$1\r\n2\r\n$-1\r\n"
+    assert not peer.transport.close.called
+
+
+@pytest.mark.parametrize(
+    ("sent", "rest", "replies"),
+    [
+        ("INCR a|*2|$4|INCR|$1", "a|INCR a", [b":1", b":2", b":3"]),
+        ("INCR a|MULTI|INCR a", "EXEC", [b":1", b"+OK", b"+QUEUED", b"*1", b":2"]),
+        ("INCR a|BLPOP l 0|INCR a", "", [b":1", b"-ERR", b":2"]),
+        ("PING|BLPOP l 0|INCR a", "", [b"+PONG"]),
+        ("INCR a", "INCR a", [b":1"]),
+    ],
+)
+async def test_a_closing_port_answers_all_of_a_pipeline_that_has_written(
+    peer: Peer, sent: str, rest: str, replies: list[bytes]
+) -> None:
+    peer.send(sent)
+    await asyncio.sleep(0.1)
+    peer.port.close_clients_when_answered()
+    await asyncio.sleep(0.1)
+    peer.send(rest)
+    await asyncio.sleep(0.1)
+    assert [line.split()[0] for line in peer.heard.splitlines()] == replies
+    assert peer.transport.close.called
+
+
+async def test_a_closing_port_does_not_wait_long_for_the_rest_of_a_pipeline(peer: Peer) -> None:
+    peer.send("INCR a|MULTI")
+    peer.port.close_clients_when_answered()
+    await asyncio.sleep(2 * SPLIT_S)
+    assert peer.transport.close.called
 
 
 async def test_a_pipeline_that_arrives_in_bursts_counts_as_one(peer: Peer) -> None:

@@ -27,6 +27,8 @@ from agi.core.dht.runtime.backoff import Backoff
 FIRST_POLL_S = 0.005
 POLL_S = 0.25
 WATCHED_POLL_S = 60.0
+ABANDONED = Replies()
+"""The result of a command that stops waiting because the port is closing its connection. Nothing is sent for it."""
 Take: TypeAlias = Callable[[list[bytes]], Awaitable[Any]]
 """A function that tries once to pop or read from the given keys without blocking. It returns the reply, or NO_LIST (a
 null array) if all are empty."""
@@ -103,7 +105,7 @@ async def _wait(session: Session, keys: tuple[bytes, ...], wait: bytes, take: Ta
                 # Close without a reply, so that the client resends the command. It may not expect a timeout reply.
                 if session.is_dismissed:
                     session.ends = True
-                    return Replies()
+                    return ABANDONED
                 turns = set(names) if shared else waiters.turns(waiter)
                 most_s = WATCHED_POLL_S if waiters.watch(names) or not turns else pause_s
                 called = await waiter.wait(min(left_s, most_s))

@@ -1,8 +1,9 @@
 """Keeps a client from resending a pipeline of which some writes have run, or still will.
 
-redis-py takes LOADING and NOAUTH for connection errors, even inside the reply to EXEC, and sends its whole pipeline
-again. valkey-glide resends only the command or transaction that got LOADING, and ioredis resends nothing. None of them
-resends after ERR. But Celery and RQ workers outlive only connection errors, so LOADING stays wherever it is safe.
+redis-py sends its whole pipeline again after a connection error. It takes LOADING and NOAUTH for such errors too, even
+inside the reply to EXEC. valkey-glide resends only the command or transaction that got LOADING, and ioredis resends
+nothing. None of them resends after ERR. But Celery and RQ workers outlive only connection errors, so LOADING stays
+wherever it is safe.
 """
 
 from __future__ import annotations
@@ -43,7 +44,8 @@ class PipelineWrites:
     """Counts the writes of a connection's current pipeline.
 
     A burst is what the client sends until the connection has answered everything. It is a pipeline of its own, unless
-    it may be the rest of the previous burst.
+    it may be the rest of the previous burst. A burst that is exactly one transaction is always a pipeline of its own,
+    because clients send MULTI to EXEC as one call, and await its reply.
 
     Attributes:
         complete_at: the time by which the rest of the pipeline has arrived.
@@ -51,28 +53,41 @@ class PipelineWrites:
 
     def __init__(self) -> None:
         self.complete_at = 0.0
-        self._writes = self._size = 0
+        self._writes = self._size = self._turns = 0
+        self._ends_with_transaction = False
         self._earlier_writes = self._earlier_size = 0
         """The writes of the pipeline that the previous burst ended, and the size of that burst."""
         self._idle_at: float | None = None
 
     def note_input(self, size: int, now: float) -> None:
         if self._idle_at is not None:
-            self._earlier_writes = self.count if now - self._idle_at < SPLIT_S else 0
-            self._earlier_size = self._size
-            self._writes = self._size = 0
+            may_continue = now - self._idle_at < SPLIT_S and not self._is_one_transaction
+            self._earlier_writes = self.count if may_continue else 0
+            self._earlier_size = self._size if may_continue else 0
+            self._writes = self._size = self._turns = 0
             self._idle_at = None
         self._size += size
         self.complete_at = now + SPLIT_S
 
     def note_idle(self, now: float) -> None:
-        """Records that the connection has answered all of its input."""
+        """Records that the connection has answered all of its input, and is not inside a transaction."""
         self._idle_at = now
 
-    def note_writes(self, count: int) -> None:
-        self._writes += count
+    def note_turn(self, writes: int, *, in_transaction: bool) -> None:
+        """Records a request or batch that has run. `in_transaction` means that it came after MULTI, as EXEC does."""
+        self._writes += writes
+        self._turns += not in_transaction
+        self._ends_with_transaction = in_transaction
+
+    @property
+    def is_idle(self) -> bool:
+        return self._idle_at is not None
+
+    @property
+    def _is_one_transaction(self) -> bool:
+        return self._turns == 1 and self._ends_with_transaction
 
     @property
     def count(self) -> int:
-        may_be_split = self._earlier_size + self._size > SPLIT_BYTES
+        may_be_split = self._earlier_size + self._size > SPLIT_BYTES and not self._is_one_transaction
         return self._writes + (self._earlier_writes if may_be_split else 0)

@@ -1,7 +1,8 @@
 """An incremental RESP request parser. It does no I/O, and its only state is a buffer.
 
 A request is an array of byte strings. A line that does not start with `*` is an inline command, as typed by a person.
-Each length is checked before its data is buffered, so memory stays bounded on any input.
+Each length is checked before its data is buffered, so memory stays bounded on any input. An oversized request is
+discarded as it arrives, because closing its connection would make the client resend the requests before it.
 """
 
 from __future__ import annotations
@@ -38,6 +39,14 @@ class NotRedis(ProtocolError):
     def __init__(self, answer: bytes) -> None:
         super().__init__("this port speaks the Redis protocol")
         self.answer = answer
+
+
+class RefusedRequest(list[bytes]):
+    """Takes the place of a request that was discarded. Its only word is the name of no command."""
+
+    def __init__(self, reason: str) -> None:
+        super().__init__([b""])
+        self.reason = reason
 
 
 _WHY = b"This port speaks the Redis protocol, not HTTP.\n"
@@ -85,6 +94,14 @@ class _PartialRequest(NamedTuple):
     size: int
 
 
+class _Discarding(NamedTuple):
+    """The rest of a refused request: the bytes left of its current argument, and the number of arguments after it."""
+
+    reason: str
+    bytes_left: int
+    words_left: int
+
+
 class Parser:
     """Parses one connection's input into requests.
 
@@ -100,6 +117,7 @@ class Parser:
         """How many bytes must be buffered before parsing is tried again. Received data is not joined until then, so a
         large value is copied only once."""
         self._begun: _PartialRequest | None = None
+        self._discarding: _Discarding | None = None
 
     @property
     def held(self) -> int:
@@ -107,14 +125,26 @@ class Parser:
         begun = self._begun
         return self._size if begun is None else self._size + begun.size + WORD_BYTES * len(begun.words)
 
+    @property
+    def is_inside_request(self) -> bool:
+        return bool(self.held) or self._discarding is not None
+
     def forget(self) -> None:
         self._parts = []
         self._size = 0
-        self._begun = None
+        self._begun = self._discarding = None
+
+    def refuse(self, reason: str) -> list[list[bytes]]:
+        """Discards the partially received request, unless it is an inline command. Returns what `feed` does."""
+        if self._begun is not None:
+            self._discarding = _Discarding(reason, 0, self._begun.wanted - len(self._begun.words))
+            self._begun = None
+            self._needed = 0
+        return self.feed(b"")
 
     def feed(self, data: bytes) -> list[list[bytes]]:
         """Adds input and returns the requests that it completes. Raises ProtocolError."""
-        is_new = not self._size and self._begun is None
+        is_new = not self._size and self._begun is None and self._discarding is None
         if is_new and self.trusted and len(data) < QUICK_BYTES_MAX:
             found = _parse_fast(data)
             if found is not None:
@@ -149,6 +179,8 @@ class Parser:
 
         If it is incomplete, returns None, the offset to resume from, and the earliest offset at which it can end.
         """
+        if self._discarding is not None:
+            return self._discard(self._discarding, buffer, at, end)
         begun = self._begun
         self._begun = None
         if begun is None:
@@ -160,8 +192,11 @@ class Parser:
                     raise ProtocolError("too big mbulk count string")
                 return None, at, end + 1
             count = _number(buffer[at + 1 : line], "invalid multibulk length")
-            if count > (WORDS_MAX if self.trusted else UNAUTHENTICATED_WORDS_MAX):
-                raise ProtocolError("invalid multibulk length" if self.trusted else "unauthenticated multibulk length")
+            if not self.trusted and count > UNAUTHENTICATED_WORDS_MAX:
+                raise ProtocolError("unauthenticated multibulk length")
+            if count > WORDS_MAX:
+                reason = f"a request may have at most {WORDS_MAX} arguments; got {count}"
+                return self._discard(_Discarding(reason, 0, count), buffer, line + 2, end)
             begun = _PartialRequest([], count, line + 2 - at)
             at = line + 2
         words = begun.words
@@ -169,28 +204,40 @@ class Parser:
         place = at
         begins = at - begun.size
         for _ in range(left):
-            line = buffer.find(b"\r\n", place, place + LINE_BYTES_MAX)
-            if line < 0:
-                if end - place >= LINE_BYTES_MAX:
-                    raise ProtocolError("too big bulk count string")
+            start, size = _argument_at(buffer, place, end)
+            if not start:
                 needed = end + 1
                 break
-            if buffer[place] != 36:  # $
-                raise ProtocolError(f"expected '$', got '{chr(buffer[place])}'")
-            size = _number(buffer[place + 1 : line], "invalid bulk length")
-            if not 0 <= size <= (REQUEST_BYTES_MAX if self.trusted else UNAUTHENTICATED_BYTES_MAX):
-                raise ProtocolError("invalid bulk length" if self.trusted else "unauthenticated bulk length")
-            needed = line + 4 + size
+            if size > UNAUTHENTICATED_BYTES_MAX and not self.trusted:
+                raise ProtocolError("unauthenticated bulk length")
+            needed = start + size + 2
             if needed - begins > REQUEST_BYTES_MAX:
-                raise ProtocolError(f"request must be at most {REQUEST_BYTES_MAX >> 20} MiB")
+                reason = f"a request must be at most {REQUEST_BYTES_MAX} bytes; got at least {needed - begins}"
+                return self._discard(_Discarding(reason, 0, begun.wanted - len(words)), buffer, place, end)
             if needed > end:
                 break
-            words.append(buffer[line + 2 : needed - 2])
+            words.append(buffer[start : needed - 2])
             place = needed
         else:
             return words, place, place
         self._begun = _PartialRequest(words, begun.wanted, place - begins)
         return None, place, needed
+
+    def _discard(self, rest: _Discarding, buffer: bytes, at: int, end: int) -> tuple[list[bytes] | None, int, int]:
+        """Like `_one`, for the rest of a refused request."""
+        reason, bytes_left, words_left = rest
+        at += bytes_left
+        while words_left and at < end:
+            start, size = _argument_at(buffer, at, end)
+            if not start:
+                break
+            at = start + size + 2
+            words_left -= 1
+        if words_left or at > end:
+            self._discarding = _Discarding(reason, max(0, at - end), words_left)
+            return None, min(at, end), end + 1
+        self._discarding = None
+        return RefusedRequest(reason), at, at
 
     def _inline(self, buffer: bytes, at: int, end: int) -> tuple[list[bytes] | None, int, int]:
         if buffer[at] == 0x16:
@@ -205,6 +252,21 @@ class Parser:
         if text[:-3].endswith(b" HTTP/") or text[:5].lower() == b"host:" or text[:5] == b"POST ":
             raise NotRedis(HTTP_ANSWER)
         return split_line(text), line + 1, line + 1
+
+
+def _argument_at(buffer: bytes, at: int, end: int) -> tuple[int, int]:
+    """Parses an argument's length line. Returns the offset and size of its data, or zeros if the line is incomplete."""
+    line = buffer.find(b"\r\n", at, at + LINE_BYTES_MAX)
+    if line < 0:
+        if end - at >= LINE_BYTES_MAX:
+            raise ProtocolError("too big bulk count string")
+        return 0, 0
+    if buffer[at] != 36:  # $
+        raise ProtocolError(f"expected '$', got '{chr(buffer[at])}'")
+    size = _number(buffer[at + 1 : line], "invalid bulk length")
+    if size < 0:
+        raise ProtocolError("invalid bulk length")
+    return line + 2, size
 
 
 def _number(text: bytes, error: str) -> int:
