@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
+import itertools
 import random
 from typing import Any
 from unittest.mock import AsyncMock, patch
@@ -14,8 +15,8 @@ from redis_callers import Caller
 
 from agi.core.dht.coordinator.transactions import IntentResolver
 from agi.core.dht.redis.commands.batched import ATOMIC_DELETE_BYTES_MAX
-from agi.core.dht.redis.engine import snapshots, wide_writes
-from agi.core.dht.redis.engine.executor import Executor
+from agi.core.dht.redis.engine import snapshots, starved_reads
+from agi.core.dht.redis.engine.executor import STEP_S, Executor
 from agi.core.dht.transactions.attempt import Attempt
 from agi.core.dht.types import VALUE_BYTES_MAX
 
@@ -42,11 +43,13 @@ CASES = {
 
 
 @pytest.mark.parametrize("read", CASES)
-@pytest.mark.parametrize(("nodes", "busy_max"), [(3, 128), (5, 128), (5, 1)])
+@pytest.mark.parametrize(("nodes", "busy_max", "exact_checks"), [(3, 128, 8), (5, 128, 1), (5, 1, 1)])
 async def test_readers_see_no_half_of_a_write(
-    monkeypatch: pytest.MonkeyPatch, nodes: int, busy_max: int, read: str
+    monkeypatch: pytest.MonkeyPatch, nodes: int, busy_max: int, exact_checks: int, read: str
 ) -> None:
     monkeypatch.setattr(snapshots, "KEYS_MAX", busy_max)
+    monkeypatch.setattr(snapshots, "EXACT_CHECKS", exact_checks)
+    monkeypatch.setattr(snapshots, "WIDE_EXACT_CHECKS", exact_checks)
     writes, holds = CASES[read]
     rng = random.Random(nodes)
     async with Cluster(nodes) as cluster:
@@ -87,25 +90,84 @@ async def test_a_key_that_comes_and_goes_between_two_reads_is_noticed(monkeypatc
         assert await ask("EXISTS a b") == 1
 
 
-async def test_a_busy_key_makes_a_wide_read_lock_no_other_key(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("plain", [0, 1, 2, 6])
+@pytest.mark.parametrize("registers", [0, 1, 2, 6])
+async def test_a_read_of_busy_keys_locks_at_most_a_few_registers(
+    monkeypatch: pytest.MonkeyPatch, plain: int, registers: int
+) -> None:
+    """Every busy key changes before each collect, and a transaction moves between the halves of the collect."""
+    quiet_keys = [f"quiet{number}" for number in range(10)]
+    plain_keys = [f"plain{number}" for number in range(plain)]
+    register_keys = [f"register{number}" for number in range(registers)]
+    monkeypatch.setattr(snapshots, "STEP_S", 0.1)
+    monkeypatch.setattr(snapshots, "KEYS_MAX", 5)
     async with Cluster(5) as cluster:
         ask = Caller(await cluster.client())
-        await ask.client.put_many({f"k{number}": b"0" for number in range(200)})
+        other = Caller(await cluster.client(host="other"))
+        await other.client.put_many(dict.fromkeys(quiet_keys + register_keys, b"0"))
         read = snapshots.read_with_tombstones
-        in_transactions = []
+        turns = itertools.count(1)
 
-        async def after_a_write(*args: Any) -> Any:
-            await ask("INCR k0")
+        async def among_writes(core: Any, keys: list[bytes], timeout: float) -> Any:
+            turn = next(turns)
+            await other.client.put_many(dict.fromkeys(plain_keys, b"%d" % turn))
+            first, _ = await read(core, keys[: len(keys) // 2], timeout)
+            await other(" ".join(["MSET a 0 b 0", *(f"{key} {turn}" for key in register_keys)]))
+            second, _ = await read(core, keys[len(keys) // 2 :], timeout)
+            return first + second, False
+
+        in_transaction = AsyncMock(wraps=snapshots.read_versions)
+        monkeypatch.setattr(snapshots, "read_with_tombstones", among_writes)
+        monkeypatch.setattr(snapshots, "read_versions", in_transaction)
+        (reply,) = await ask.together(" ".join(["MGET", *register_keys, *plain_keys, *quiet_keys]))
+
+        if registers > snapshots.KEYS_MAX:
+            assert str(reply).startswith("LOADING timed out, because these keys keep changing")
+        else:
+            assert len(set(reply[:registers])) <= 1
+            assert all(map(bytes.isdigit, reply))
+        may_be_locked = {key for call in in_transaction.call_args_list for key in call.kwargs["keys"]}
+        assert may_be_locked == set(register_keys if registers == 2 else ())
+
+
+@pytest.mark.parametrize("is_pipeline", [False, True])
+async def test_a_ports_own_writes_pause_for_a_read_that_they_starve(
+    monkeypatch: pytest.MonkeyPatch, is_pipeline: bool
+) -> None:
+    monkeypatch.setattr(snapshots, "KEYS_MAX", 2)
+    monkeypatch.setattr(snapshots, "STEP_S", starved_reads.PAUSE_S / 2)
+    keys = [f"k{number}" for number in range(6)]
+    async with Cluster(5) as cluster:
+        ask = Caller(await cluster.client())
+        commands = [f"INCR {key}" for key in keys]
+        await ask.together(*commands)
+        read = snapshots.read_with_tombstones
+        writes = []
+
+        async def after_writes(*args: Any) -> Any:
+            started = [ask.together(*commands)] if is_pipeline else map(ask.together, commands)
+            writes.append(asyncio.gather(*started))
+            await asyncio.wait(writes, timeout=starved_reads.PAUSE_S / 20)
             return await read(*args)
 
-        def read_versions(tx: Any, keys: list[str], usual: Any = snapshots.read_versions) -> Any:
-            in_transactions.extend(keys)
-            return usual(tx, keys)
+        monkeypatch.setattr(snapshots, "read_with_tombstones", after_writes)
+        assert await ask(" ".join(["MGET", *keys])) == [b"4"] * len(keys)
+        await asyncio.gather(*writes)
+        assert await ask("GET k0") == b"%d" % (1 + len(writes))
 
-        monkeypatch.setattr(snapshots, "read_with_tombstones", after_a_write)
-        monkeypatch.setattr(snapshots, "read_versions", read_versions)
-        assert await ask("MGET " + " ".join(f"k{number}" for number in range(200))) == [b"2"] + [b"0"] * 199
-        assert in_transactions == ["k0"]
+
+@pytest.mark.parametrize("command", ["MGET", "EXISTS", "SUNION", "MSET"])
+async def test_the_wait_for_an_earlier_mset_ends_before_redis_py_times_out(command: str) -> None:
+    keys = [f"k{number}" for number in range(4 * snapshots.KEYS_MAX)]
+    now = asyncio.get_running_loop().time
+    async with Cluster(1, factor=1) as cluster:
+        ask = Caller(await cluster.client())
+        (await ask.session.store()).wide_writes.add(set(keys))
+        began = now()
+        (reply,) = await ask.together(" ".join([command, *keys]))
+        assert str(reply).startswith("LOADING timed out waiting for an earlier write")
+        assert 4 < now() - began < 5
+        assert await ask("DBSIZE") == 0
 
 
 @pytest.mark.parametrize("nodes", [1, 3, 5])
@@ -165,7 +227,18 @@ async def test_wide_commands_of_one_port_do_not_poll_the_keys_of_its_msets(is_fi
             assert await ask(" ".join(["MGET", *keys])) == [b"2"] * len(keys)
 
         assert park.call_count == 0
-        assert asyncio.get_running_loop().time() - began < wide_writes.WAIT_S
+        assert asyncio.get_running_loop().time() - began < STEP_S
+
+
+async def test_a_wide_read_does_not_poll_the_keys_of_a_committed_transaction() -> None:
+    keys = [f"k{number}" for number in range(3 * snapshots.KEYS_MAX)]
+    async with Cluster(3) as cluster:
+        ask = Caller(await cluster.client())
+        with patch.object(IntentResolver, "park", autospec=True, side_effect=IntentResolver.park) as park:
+            for command in ("MULTI", *(f"SET {key} v" for key in keys), "EXEC"):
+                await ask(command)
+            assert await ask(" ".join(["MGET", *keys])) == [b"v"] * len(keys)
+        assert park.call_count == 0
 
 
 async def test_wide_commands_do_not_fail_one_after_another_during_an_outage() -> None:

@@ -1,7 +1,7 @@
-"""Makes a port's wide commands wait for its earlier wide MSETs of the same keys.
+"""Makes a port's wide commands wait for its earlier wide MSETs and committed transactions on the same keys.
 
 A command is wide if it has more keys than an ordinary transaction. At the nodes, it would poll each of those keys until
-its intent is resolved, which costs many times as much as the MSET itself. Correctness does not depend on this waiting.
+its intent is resolved, which costs many times as much as the write itself. Correctness does not depend on this waiting.
 """
 
 from __future__ import annotations
@@ -9,10 +9,10 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Collection
 
+from agi.core.dht.redis.resp.replies import error_of
 from agi.core.dht.transactions.attempt import KEYS_MAX
 
-WAIT_S = 60.0
-"""After this long, a command goes ahead anyway."""
+_TIMED_OUT = error_of("LOADING timed out waiting for an earlier write of these keys; nothing was written")
 
 
 class WideWrites:
@@ -33,10 +33,15 @@ class WideWrites:
         for ended in self._names:
             ended.cancel()
 
-    async def wait_for_earlier(self, names: Collection[str], own: asyncio.Future[None] | None = None) -> None:
-        """Waits for the writes that are noted now and have any of these keys. `own` is the caller's write."""
+    async def wait_for_earlier(
+        self, names: Collection[str], seconds: float, own: asyncio.Future[None] | None = None
+    ) -> None:
+        """Waits for the writes that are noted now and have any of these keys. `own` is the caller's write. Raises
+        RedisError if they take longer than `seconds`."""
         if len(names) <= KEYS_MAX:
             return
         earlier = [ended for ended, others in self._names.items() if ended is not own and not others.isdisjoint(names)]
         if earlier:
-            await asyncio.wait(earlier, timeout=WAIT_S)
+            _, unfinished = await asyncio.wait(earlier, timeout=seconds)
+            if unfinished:
+                raise _TIMED_OUT
