@@ -23,7 +23,18 @@ class Broken(Exception):
 
 
 def _refuse(name: str) -> NoReturn:
-    raise ValueError(f"{name} is not valid JSON")
+    raise ValueError(f"{name} is not valid JSON: write it in quotes, or as null")
+
+
+def non_finite_number_in(text: str) -> str:
+    """Returns the error for NaN or Infinity, which Python's `json` writes, if that is the text's first flaw."""
+    try:
+        _DECODER.decode(text)
+    except (json.JSONDecodeError, RecursionError):
+        pass
+    except ValueError as error:
+        return str(error)
+    return ""
 
 
 class RepeatingObject(dict[str, Any]):
