@@ -39,6 +39,7 @@ SCRIPTS = [
     "SLURM_JOB_ID={job} SLURM_PROCID=0",
     "SLURM_JOB_ID={job} SLURM_PROCID=0 SLURM_NTASKS=1 SLURM_STEP_ID={rank}",
     "PBS_JOBID={job}.server",
+    "FLUX_ENCLOSING_ID={job} SLURM_JOB_ID=7",
     "LSB_JOBID={job} LSB_JOBINDEX=0",
     "JOB_ID={job} SGE_TASK_ID=undefined",
     "PMI_RANK=0 PMI_SIZE=1 FLUX_JOB_ID={job} SLURM_JOB_ID=7",

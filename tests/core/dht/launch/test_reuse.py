@@ -154,3 +154,24 @@ def test_hosts_that_may_get_two_replicas_of_a_key_are_reported(first: str, now: 
     with mock.patch.multiple(stored, launched_nodes=lambda _: [Path("dht-0")], stored_cluster=found):
         warning = stored.StoredCluster("data").check_hosts([MemberPlace(*each, "") for each in enumerate(now)])
     assert ("several replicas of a key" in warning) == warns
+
+
+@pytest.mark.parametrize(("name", "data"), [("lab", ""), (None, "data")])
+def test_a_notice_is_found_although_nfs_remembers_its_absence(answering, monkeypatch, name, data) -> None:
+    """A host of NFS asks the server again only once it has opened the directory. lab/site has the real one."""
+    opened = set()
+    scandir = os.scandir
+    read_bytes = Path.read_bytes
+
+    def read_through_cache(path: Path) -> bytes:
+        if path.suffix == ".json" and path.resolve().parent not in opened:
+            raise FileNotFoundError(path)
+        return read_bytes(path)
+
+    monkeypatch.setattr(os, "scandir", lambda path: opened.add(Path(path).resolve()) or scandir(path))
+    monkeypatch.setattr(Path, "read_bytes", read_through_cache)
+    try:
+        with LaunchClaim(name, data, 1) as claim:
+            assert claim.found is not None
+    except ConfigError as error:
+        assert "data is in use in job 1" in str(error)

@@ -4,7 +4,11 @@ from __future__ import annotations
 
 import errno
 import os
+import re
+import subprocess
+import sys
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from unittest import mock
 
@@ -113,6 +117,23 @@ def test_a_silent_host_is_displaced_after_ten_seconds(site: Site) -> None:
     frozen.close()
     assert not successor.is_lost
     assert os.path.samestat(lock, (site.shared / "LOCK").stat())
+
+
+def test_the_lock_of_a_silent_host_is_never_broken_but_the_error_says_how(site: Site) -> None:
+    """NFSv3 keeps a dead host's lock. Here a live process holds it."""
+    Engine(site.shared, MIB).close()
+    site.acquire("dead")
+    program = "import fcntl, sys; file = open(sys.argv[1], 'w'); fcntl.lockf(file, fcntl.LOCK_EX); print(); input()"
+    command = [sys.executable, "-uc", program, site.shared / "LOCK"]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as holder:
+        holder.stdout.readline()
+        for attempt in (partial(Engine, site.shared, MIB), partial(host_lease.refuse_silent_holder, site.shared)):
+            with pytest.raises(FolderUnusable, match="has locked it, but has been silent") as refusal:
+                attempt()
+        (remedy,) = re.findall(r"`(.*)`", str(refusal.value))
+        subprocess.run(remedy, shell=True, check=True)
+        Engine(site.shared, MIB).close()
+        holder.communicate(b"\n")
 
 
 def test_a_holder_without_file_descriptors_renews_and_notices_a_takeover(site: Site) -> None:

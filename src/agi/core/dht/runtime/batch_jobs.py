@@ -24,6 +24,8 @@ def batch_job(environ: Mapping[str, str]) -> BatchJob | None:
     """Returns the job of Flux, Slurm, PBS, LSF or Grid Engine, or None outside a job."""
     if flux_id := flux_job(environ):  # Flux often runs inside another system's job.
         return BatchJob(flux_id, "$FLUX_JOB_ID")
+    if number := environ.get("FLUX_ENCLOSING_ID"):  # The script of `flux batch` has only this.
+        return BatchJob(number, "$FLUX_ENCLOSING_ID")
     if number := environ.get("SLURM_JOB_ID"):
         return BatchJob(number, "$SLURM_JOB_ID", "$SLURM_ARRAY_JOB_ID" if environ.get("SLURM_ARRAY_JOB_ID") else "")
     if number := environ.get("PBS_JOBID"):  # An element of an array has an id such as 70[3].server.
