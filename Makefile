@@ -66,7 +66,7 @@ clean:  ## remove the environment and every cache
 
 ##@ Test
 
-system-packages:  ## install the Debian packages that CI needs, as root; others: FOR="windows deployments containers rdma peers"
+system-packages:  ## install the Debian packages that CI needs, as root; others: FOR="windows deployments containers rdma site peers"
 	@scripts/system_packages --install $(or $(FOR),python tests frameworks macos nodejs)
 
 test: $(STAMP) missing-packages  ## the fast tests; SLOW=1 runs the others, and ALL=1 all. PART=1/3, MUTANTS=few, COVERAGE=1, RECORD=1
@@ -156,13 +156,22 @@ test-redis-backlog:  ## task queues with large backlogs, beside a real Redis; ta
 test-rdma: $(STAMP)  ## RDMA in an emulated machine; needs root on Debian
 	@scripts/test_rdma "$(VENV)"
 
+test-site: $(STAMP)  ## emulated hosts with NFS, sshd and Slurm; needs root on Debian: ONLY="serve sbatch"
+	@$(BIN)/python -m lab site $(addprefix --only ,$(ONLY))
+
 test-containers: $(STAMP)  ## the image, the compose file and the chart; needs root on Debian
 	@ENGINE=$(ENGINE) timeout --signal INT --kill-after 60 1800 $(BIN)/python -m pytest -n 0 -rs --timeout 1200 --durations 5 tests/containers
 
 dist/kubernetes/bin/kube-scheduler:
 	@micromamba create -qy -p $(abspath dist/kubernetes) -c conda-forge kubernetes-helm kubernetes-server etcd
 
-test-deployments: $(STAMP) dist/kubernetes/bin/kube-scheduler  ## real Slurm, sshd and Kubernetes scheduler; needs root on Debian, and micromamba: ONLY=batch
+dist/launchers/.installed: | $(STAMP)
+	@for name in impi_rt mpich openmpi; do micromamba create -qy -p $(abspath dist/launchers)/$$name -c conda-forge $$name || exit; done
+	@DS_BUILD_OPS=0 $(BIN)/python -m pip install -q --disable-pip-version-check --no-deps --upgrade \
+	  --target dist/launchers/deepspeed deepspeed einops hjson msgpack ninja py-cpuinfo
+	@touch $@
+
+test-deployments: $(STAMP) dist/kubernetes/bin/kube-scheduler dist/launchers/.installed dist/frameworks/.installed  ## real Slurm, sshd, launchers and Kubernetes scheduler; needs root on Debian, and micromamba: ONLY=batch
 	@scripts/system_packages --require deployments
 	@PATH="$(abspath $(BIN)):$$PATH:$(abspath dist/kubernetes/bin)" $(PYTEST) -n 0 -rs --timeout 300 tests/deployments $(if $(ONLY),-k "$(ONLY)")
 
