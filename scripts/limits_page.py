@@ -175,6 +175,7 @@ A queue can be of any length. Each is coordinated through one key, so use severa
 |---|---|---|
 | Length of a key | {types.KEY_BYTES_MAX:,} bytes, including its database's prefix | `ERR` |
 | Size of a string | just under {size(parser.REQUEST_BYTES_MAX)}; {size(types.VALUE_BYTES_MAX)} for `BITOP` and commands that modify part of it, such as `APPEND`, `SETRANGE` and `SETBIT` | `ERR` |
+| Size of a request | {size(parser.REQUEST_BYTES_MAX)}, and {parser.WORDS_MAX:,} arguments | `ERR` |
 | Size of a collection | none; {size(types.VALUE_BYTES_MAX)} if its key exceeds 962 bytes, counting `:` and `%` as three | `ERR` |
 | Data that a command rewrites in a large hash or set | about {size(tree.NODE_BYTES)} per changed member, or the whole collection if that is less. At 1,000 fields of 100 bytes per `HSET`, filling a hash writes 6 MB of tree nodes for 10,000 fields. For 100,000 it writes 260 MB, in 40 to 60 times the CPU time | nothing fails. Larger commands cost less: 64 MB for those 100,000 fields, at 10,000 per `HSET` |
 | Size of a member, or of a pub/sub message | just under {size(pubsub.MESSAGE_BYTES_MAX)} | `ERR` |
@@ -183,7 +184,7 @@ A queue can be of any length. Each is coordinated through one key, so use severa
 | Duration of `COPY` | {executor.STEP_S:g} s; {atomic.BULK_S:g} s above {size(attempt.BYTES_MAX)} | an error |
 | Stream data that one command, such as `XDEL` or `XCLAIM`, loads | **In practice** 50 MiB, or it outlasts redis-py's timeout of 5 s. Hard limit: {size(chunked_list.PINNED_BYTES_MAX)}, at up to {size(chunked_list.CHUNK_BYTES)} per id | `ERR`; pass fewer ids |
 | Commands of a transaction | **In practice** 100,000 with a longer `socket_timeout`, beyond which it times out and writes nothing. Hard limit: {multi.QUEUED_MAX:,}, and {size(multi.QUEUED_BYTES_MAX)} with 64 bytes more for each argument | `ERR` |
-| Transaction or `MSET` | **In practice** one at the hard limit takes 70 s, and reading even 10,000 of its keys right afterwards times out. Hard limit: {attempt.BULK_KEYS_MAX:,} keys with 8 MiB of names, and {size(attempt.BULK_BYTES_MAX)} of writes | `EXECABORT` or `ERR`, and nothing is written |
+| Transaction or `MSET` | **In practice** one at the hard limit takes 70 s, and reading many of its keys right afterwards fails with `LOADING`. Hard limit: {attempt.BULK_KEYS_MAX:,} keys with 8 MiB of names, and {size(attempt.BULK_BYTES_MAX)} of writes | `EXECABORT` or `ERR`, and nothing is written |
 | Replies and copies that a transaction, `SORT` with `GET`, or a read of several streams holds before its last one | {size(keyset.MEMORY_BYTES_MAX)}, with 64 bytes more for each element | `EXECABORT` or `ERR`, and nothing is written |
 | Size of any other reply | none: it is encoded as fast as the client reads it. The port holds each distinct value of it in memory | |
 | Lua script | **In practice** 6 MiB of writes, beyond which it runs out of memory. Hard limit: {runner.SCRIPT_S:g} s, 64 MiB and {attempt.BULK_KEYS_MAX:,} keys; one at a time per node | an error, and nothing is written |
