@@ -133,11 +133,11 @@ A queue can be of any length. Each is coordinated through one key, so use severa
 |---|---|---|
 | Size of a job from `add` | {additions.BODY_BYTES_MAX:,} bytes | `InvalidValue` |
 | Size of a submitted job | {submissions.SUBMITTED_BYTES_MAX:,} bytes | `InvalidValue` |
-| Size of a result | none; {grpc_jobs.RESULT_MIB_MAX} MiB for gRPC's `GetJob` | its error names the key to read with `GetStream` |
+| Size of a result | none; {grpc_jobs.RESULT_MIB_MAX} MiB for gRPC's `GetJob`, and 64 KiB for `ResolveJob` | its error names the key to read with `GetStream` |
 | Size of a progress report | {size(results.PROGRESS_BYTES_MAX)} as MessagePack | `InvalidValue` |
 | Error of a submitted job | {records.ERROR_BYTES:,} bytes | it is truncated |
 | Record of a failed job, with its traceback | {records.FAILED_RECORD_BYTES:,} bytes | the traceback loses its first lines |
-| Dependencies | {queue.EDGES_MAX:,} for jobs times dependencies in one call, unless there is one dependency. Each takes up to {gates.DEPENDENCY_OVERHEAD} bytes and its queue's name from the size of the job | `InvalidRequest`, `InvalidValue` |
+| Dependencies | {queue.EDGES_MAX:,} for jobs times dependencies in one call, unless there is one dependency. Each takes up to {gates.DEPENDENCY_OVERHEAD + gates.DIGEST_OVERHEAD} bytes and its queue's name from the size of the job | `InvalidRequest`, `InvalidValue` |
 | Time for which a result is kept for its dependents | {records.HOLD_S / 86400:g} days | it expires after its `result_ttl`, and they fail |
 | Priorities | {", ".join(f"`{name}`" for name in queue_keys.PRIORITIES)} | `InvalidRequest` |
 | `delay` and `result_ttl` | {arguments.DELAY_S_MAX / DAY_S:g} days | `InvalidRequest`; `InvalidTTL` for `result_ttl` |
