@@ -14,9 +14,11 @@ from cluster import Cluster
 from redis_callers import Caller
 
 from agi.core.dht.coordinator.transactions import IntentResolver
+from agi.core.dht.redis.commands import batched
 from agi.core.dht.redis.commands.batched import ATOMIC_DELETE_BYTES_MAX
 from agi.core.dht.redis.engine import snapshots, starved_reads
 from agi.core.dht.redis.engine.executor import STEP_S, Executor
+from agi.core.dht.redis.resp.replies import OK
 from agi.core.dht.transactions.attempt import Attempt
 from agi.core.dht.types import VALUE_BYTES_MAX
 
@@ -228,6 +230,45 @@ async def test_wide_commands_of_one_port_do_not_poll_the_keys_of_its_msets(is_fi
 
         assert park.call_count == 0
         assert asyncio.get_running_loop().time() - began < STEP_S
+
+
+@pytest.mark.parametrize(
+    ("step", "value", "is_cancelled", "commits"),
+    [
+        ("_stage_intents", "v", False, 1),
+        ("_stage_intents", "v", True, 2),
+        ("_stage_intents", "other", False, 2),
+        ("_commit_at_anchor", "v", False, 2),
+    ],
+)
+async def test_a_resent_mset_shares_a_commit_that_is_still_to_come(
+    monkeypatch: pytest.MonkeyPatch, step: str, value: str, is_cancelled: bool, commits: int
+) -> None:
+    monkeypatch.setattr(batched, "ONE_ROUND_KEYS", 1)
+    keys = [f"k{number}" for number in range(snapshots.KEYS_MAX + 1)]
+    reached = asyncio.Event()
+    usual = getattr(Attempt, step)
+
+    async def slow(*args: Any, **options: Any) -> Any:
+        reached.set()
+        await asyncio.sleep(0.1)
+        return await usual(*args, **options)
+
+    async with Cluster(3) as cluster:
+        ask = Caller(await cluster.client())
+        monkeypatch.setattr(Attempt, step, slow)
+        with patch.object(Attempt, "finish", autospec=True, side_effect=Attempt.finish) as finish:
+            first = asyncio.create_task(ask(" ".join(["MSET", *(f"{key} v" for key in keys)])))
+            await reached.wait()
+            second = asyncio.create_task(ask(" ".join(["MSET", *(f"{key} {value}" for key in keys)])))
+            await asyncio.sleep(0.01)
+            if is_cancelled:
+                first.cancel()
+            assert await second is OK
+            await asyncio.wait([first])
+
+        assert finish.call_count == commits
+        assert await ask(" ".join(["MGET", *keys])) == [value.encode()] * len(keys)
 
 
 async def test_a_wide_read_does_not_poll_the_keys_of_a_committed_transaction() -> None:
