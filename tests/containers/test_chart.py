@@ -4,7 +4,6 @@ untested."""
 
 from __future__ import annotations
 
-import base64
 import copy
 import os
 import shutil
@@ -19,9 +18,11 @@ import yaml
 from engine import REPOSITORY, Engine
 
 from agi.core.dht.errors import IdentityRefused
+from agi.core.dht.security.authority import open_authority
 
 CHART = REPOSITORY / "deploy" / "helm" / "agi-dht"
 RELEASE = "mydht"
+TEMPLATE = ("template", RELEASE, CHART, "--set", "ca=own")
 
 
 class Tools:
@@ -66,7 +67,8 @@ def tools(tmp_path_factory: pytest.TempPathFactory) -> Tools:
 
 
 @pytest.mark.parametrize(
-    "values", [(), ("certs=my-certs", "settings.DHT_REPLICATION_FACTOR=5", "replicas=5", "storage.className=fast")]
+    "values",
+    [("ca=own",), ("certs=my-certs", "settings.DHT_REPLICATION_FACTOR=5", "replicas=5", "storage.className=fast")],
 )
 def test_helm_and_the_schemas_of_kubernetes_accept_the_chart(tools: Tools, values: tuple[str, ...]) -> None:
     given = [word for value in values for word in ("--set", value)]
@@ -89,15 +91,15 @@ def test_a_schedule_adds_a_backup_job_to_which_no_service_routes(tools: Tools) -
     assert pod["spec"]["containers"][0]["resources"] == node["resources"]
 
 
-def test_the_backup_job_uses_the_generated_ca(tools: Tools) -> None:
-    resources = tools.helm("template", RELEASE, CHART, "--set", "backup.schedule=@daily,backup.claim=backups")
+def test_the_backup_job_uses_the_nodes_ca(tools: Tools) -> None:
+    resources = tools.helm(*TEMPLATE, "--set", "backup.schedule=@daily,backup.claim=backups")
     tools.check(resources)
     kinds = {each["kind"]: each for each in yaml.safe_load_all(resources) if each}
     pod = kinds["CronJob"]["spec"]["jobTemplate"]["spec"]["template"]["spec"]
     [container] = pod["containers"]
     [volume] = [each for each in pod["volumes"] if "secret" in each]
     [mount] = [each for each in container["volumeMounts"] if each["name"] == volume["name"]]
-    assert volume["secret"]["secretName"] == kinds["Secret"]["metadata"]["name"]
+    assert volume["secret"]["secretName"] == "own"
     assert {"name": "AGI_DHT_HOME", "value": mount["mountPath"].removesuffix("/certs")} in container["env"]
 
 
@@ -106,7 +108,7 @@ def test_numbers_in_a_values_file_reach_the_node_unchanged(tools: Tools, tmp_pat
     given = {"DHT_BYTES": 134217728, "DHT_MANY": 10**15, "DHT_NONE": 0, "DHT_LESS": -3000000, "DHT_PART": 0.25}
     given |= {"DHT_TEXT": "134217728", "DHT_YES": True}
     (tmp_path / "values.yaml").write_text(yaml.safe_dump({"settings": given}))
-    nodes = stateful_set(tools.helm("template", RELEASE, CHART, "-f", tmp_path / "values.yaml"))
+    nodes = stateful_set(tools.helm(*TEMPLATE, "-f", tmp_path / "values.yaml"))
     [container] = nodes["spec"]["template"]["spec"]["containers"]
     variables = {each["name"]: each.get("value") for each in container["env"]}
     assert {name: variables[name] for name in given} == {
@@ -115,24 +117,37 @@ def test_numbers_in_a_values_file_reach_the_node_unchanged(tools: Tools, tmp_pat
     }  # fmt: skip
 
 
+def test_a_rendering_without_a_cluster_generates_no_ca(tools: Tools) -> None:
+    tools.helm("lint", "--strict", CHART)
+    with pytest.raises(AssertionError, match="copy its CA into a Secret of your own"):
+        tools.helm("template", RELEASE, CHART)
+
+
+def test_the_certificates_name_the_services_and_the_users_own_hosts(tools: Tools) -> None:
+    nodes = stateful_set(tools.helm(*TEMPLATE, "--namespace", "ai", "--set", "settings.DHT_SECURITY_NAMES=db.example"))
+    [container] = nodes["spec"]["template"]["spec"]["containers"]
+    [names] = [each["value"].split(",") for each in container["env"] if each["name"] == "DHT_SECURITY_NAMES"]
+    assert {"mydht", "mydht.ai.svc", "mydht-nodes.ai.svc.cluster.local", "db.example"} <= {*names}
+
+
 def test_chart_leaves_the_user_id_to_openshift(tools: Tools) -> None:
     """OpenShift refuses pods whose user id is outside the project's range."""
     for wish in ("--api-versions", "security.openshift.io/v1"), ("--set", "anyUser=true"):
-        nodes = stateful_set(tools.helm("template", RELEASE, CHART, *wish))
+        nodes = stateful_set(tools.helm(*TEMPLATE, *wish))
         assert not {"runAsUser", "runAsGroup", "fsGroup"} & {*nodes["spec"]["template"]["spec"]["securityContext"]}
 
 
 def test_the_chart_refuses_fewer_nodes_than_it_waits_for(tools: Tools) -> None:
     with pytest.raises(AssertionError, match=r"replicas \(1\) is below seeds \(3\)"):
-        tools.helm("template", RELEASE, CHART, "--set", "replicas=1")
+        tools.helm(*TEMPLATE, "--set", "replicas=1")
 
 
 @pytest.fixture
 def pods(engine: Engine, image: str, tools: Tools, tmp_path: Path) -> Iterator[list[str]]:
     """The pods of three nodes, started in sequence. The last one runs as an arbitrary user, as on OpenShift."""
-    rendered = tools.helm("template", RELEASE, CHART, "--set", f"image={image}")
+    rendered = tools.helm(*TEMPLATE, "--set", f"image={image}")
     nodes = stateful_set(rendered)
-    [secret] = [each for each in yaml.safe_load_all(rendered) if each["kind"] == "Secret"]
+    open_authority(tmp_path / "ca", "dht")
     engine.run("podman", "network", "create", "kube")
     names = [f"{RELEASE}-{number}" for number in range(nodes["spec"]["replicas"])]
     try:
@@ -140,7 +155,7 @@ def pods(engine: Engine, image: str, tools: Tools, tmp_path: Path) -> Iterator[l
             if name == names[-1]:
                 nodes["spec"]["template"]["spec"]["securityContext"] = {"runAsUser": 1000680000, "runAsGroup": 0}
             *claims, pod = pod_of(nodes, number)
-            mount_secret(pod, secret, tmp_path / f"{name}-secret")
+            mount_secret(pod, tmp_path / "ca", tmp_path / f"{name}-secret")
             (tmp_path / name).write_text(yaml.safe_dump_all([*claims, pod]))
             alias = f"{name}.{nodes['spec']['serviceName']}.default.svc"
             engine.run("podman", "kube", "play", "--network", f"kube:alias={alias}", tmp_path / name)
@@ -175,14 +190,14 @@ def stateful_set(rendered: str) -> dict[str, Any]:
     return nodes
 
 
-def mount_secret(pod: dict[str, Any], secret: dict[str, Any], folder: Path) -> None:
+def mount_secret(pod: dict[str, Any], certs: Path, folder: Path) -> None:
     """Replaces a pod's Secret with files that have the owner and mode that the kubelet gives them, unlike podman."""
     [volume] = [each for each in pod["spec"]["volumes"] if "secret" in each]
     mounted = volume.pop("secret")
-    assert mounted["secretName"] == secret["metadata"]["name"]
+    assert mounted["secretName"] == "own"
     folder.mkdir(mode=0o755)
-    for name, encoded in secret["data"].items():
-        (folder / name).write_bytes(base64.b64decode(encoded))
+    for name in ("ca.key", "ca.crt"):
+        shutil.copy(certs / name, folder)
         (folder / name).chmod(mounted["defaultMode"])
         os.chown(folder / name, 0, pod["spec"]["securityContext"]["runAsGroup"])
     volume["hostPath"] = {"path": str(folder)}

@@ -1,28 +1,76 @@
-"""Installs and upgrades the chart on a real API server. It must be the first process of private namespaces.
+"""Takes the chart's CA through its life on a real API server. It must be the first process of private namespaces.
 
-Its argument is the chart. It prints a digest of the CA after an installation, an upgrade and another installation.
+Its argument is the chart. Helm has rights in one namespace only.
 """
 
 from __future__ import annotations
 
-import hashlib
 import json
+import os
+import shutil
 import subprocess
 import sys
+from pathlib import Path
 
 from scheduler_lab import call, start_api_server
 
+AS_USER = "--kube-as-user=ann"
+
+
+def run(*command: str) -> subprocess.CompletedProcess[str]:
+    environment = os.environ | {"KUBECONFIG": "config"}
+    return subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
+
+
+def succeed(*command: str) -> None:
+    done = run(*command)
+    assert done.returncode == 0, done.stderr
+
+
+def ca_in(name: str) -> str:
+    data = call(f"namespaces/default/secrets/{name}")["data"]
+    assert sorted(data) == ["ca.crt", "ca.key"]
+    return json.dumps(data)
+
 
 def ca_after(*helm: str) -> str:
-    subprocess.run(["helm", "--kubeconfig=config", *helm], check=True, stdout=sys.stderr)
-    secret = call(f"namespaces/default/secrets/{helm[1]}-ca")
-    assert sorted(secret["data"]) == ["ca.crt", "ca.key"]
-    return hashlib.sha256(json.dumps(secret["data"]).encode()).hexdigest()
+    succeed("helm", AS_USER, *helm)
+    return ca_in(f"{helm[1]}-ca")
+
+
+def without_keep(chart: str) -> str:
+    """Returns a chart whose Secret is like that of 0.17.0."""
+    template = Path(shutil.copytree(chart, "earlier"), "templates/ca.yaml")
+    template.write_text(template.read_text().replace("  annotations: {helm.sh/resource-policy: keep}\n", ""))
+    return "./earlier"
+
+
+def main(chart: str) -> None:
+    start_api_server()
+    succeed(
+        "kubectl", "create", "role", "owner", "--verb=*", "--resource=secrets,services,statefulsets.apps,pdb.policy"
+    )
+    succeed("kubectl", "create", "rolebinding", "ann", "--role=owner", "--user=ann")
+    first = ca_after("install", "one", chart)
+    assert ca_after("upgrade", "one", chart, "--reuse-values", "--set", "replicas=5") == first
+    assert ca_after("uninstall", "one") == first
+    assert ca_after("install", "one", chart) == first
+    succeed("helm", "install", "one", chart, "--namespace=new", "--create-namespace")
+
+    earlier = without_keep(chart)
+    for name, options in (("two", ()), ("three", ("--set", "certs=three-ca"))):
+        before = ca_after("install", name, earlier)
+        assert before != first
+        assert ca_after("upgrade", name, chart, *options) == before
+        assert ca_after("uninstall", name) == before
+
+    [copy] = [line for line in run("helm", "template", "one", chart).stderr.splitlines() if "kubectl" in line]
+    succeed("sh", "-c", copy)
+    assert ca_in("one-own-ca") == first
+    succeed("kubectl", "delete", "secret", "one-ca")
+    assert "restore that Secret" in run("helm", "upgrade", "one", chart).stderr
+    succeed("helm", "upgrade", "one", chart, "--set", "ca=one-own-ca")
 
 
 if __name__ == "__main__":
-    chart = sys.argv[1]
-    start_api_server()
-    print(ca_after("install", "one", chart))
-    print(ca_after("upgrade", "one", chart, "--reuse-values", "--set", "replicas=5"))
-    print(ca_after("install", "other", chart))
+    main(sys.argv[1])

@@ -23,7 +23,7 @@ CERTIFICATE = "apiserver.crt"
 API_SERVER = (
     "kube-apiserver --etcd-servers=http://127.0.0.1:2379 --bind-address=127.0.0.1 --advertise-address=127.0.0.1 "
     "--cert-dir=. --endpoint-reconciler-type=none --token-auth-file=tokens --service-account-key-file=key "
-    "--service-account-signing-key-file=key --service-account-issuer=lab "
+    "--service-account-signing-key-file=key --service-account-issuer=lab --authorization-mode=RBAC "
     "--disable-admission-plugins=ServiceAccount,TaintNodesByCondition"
 )
 CONFIG = {

@@ -14,10 +14,12 @@ import yaml
 from private import run_privately
 
 HERE = Path(__file__).parent
+CHART = HERE.parents[1] / "deploy/helm/agi-dht"
+TEMPLATE = ("helm", "template", "dht", CHART, "--set", "ca=own")
 
 
 def pod_template(*options: str) -> dict[str, Any]:
-    chart = subprocess.check_output(["helm", "template", "dht", HERE.parents[1] / "deploy/helm/agi-dht", *options])
+    chart = subprocess.check_output([*TEMPLATE, *options])
     return next(each for each in yaml.safe_load_all(chart) if each["kind"] == "StatefulSet")["spec"]["template"]
 
 
@@ -33,10 +35,8 @@ def test_pods_are_spread_over_machines_and_zones(tmp_path: Path, zones: str, cou
         assert {*Counter(map(machines.get, chosen)).values()} == {count // len({*zones})}, chosen
 
 
-def test_an_upgrade_keeps_the_generated_ca(tmp_path: Path) -> None:
-    chart = HERE.parents[1] / "deploy/helm/agi-dht"
-    installed, upgraded, other = run_privately(tmp_path, sys.executable, HERE / "helm_lab.py", chart).split()
-    assert installed == upgraded != other
+def test_the_chart_never_replaces_or_deletes_its_ca(tmp_path: Path) -> None:
+    run_privately(tmp_path, sys.executable, HERE / "helm_lab.py", CHART)
 
 
 def test_a_pod_has_no_rack_unless_one_is_set() -> None:
@@ -59,9 +59,7 @@ def test_a_pod_has_no_rack_unless_one_is_set() -> None:
 )
 def test_a_backup_uses_plaintext_only_if_the_nodes_are_open(settings: str, is_open: bool) -> None:
     values = f"backup.schedule=@daily,backup.claim=backups,{settings}"
-    chart = subprocess.check_output(
-        ["helm", "template", "dht", HERE.parents[1] / "deploy/helm/agi-dht", "--set", values]
-    )
+    chart = subprocess.check_output([*TEMPLATE, "--set", values])
     assert (b"AGI_DHT_INSECURE" in chart) == is_open
 
 

@@ -11,9 +11,11 @@ storage:
 resources:
   requests: {cpu: 250m, memory: 512Mi}
   limits: {memory: 1Gi}
-# A Secret of your own with ca.key and ca.crt (docs/security.md). Empty: the chart generates a CA, in the Secret RELEASE-ca.
-# Set this if you install through `helm template`, as Argo CD does, which would generate another CA each time.
+# A Secret of your own with ca.key and ca.crt (docs/security.md). Empty: the chart generates a CA, in the Secret RELEASE-ca,
+# which `helm uninstall` keeps. `helm template` and Argo CD need this or `ca`, because they cannot see that Secret.
 certs: ""
+# A Secret of your own with a copy of RELEASE-ca. Unlike with `certs`, the identities issued so far stay valid.
+ca: ""
 # Scheduled backups (docs/backup.md).
 backup:
   schedule: ""  # such as "0 3 * * *"; empty disables them

@@ -64,6 +64,6 @@ spec:
             - name: identity
               secret: {secretName: {{ required "with certs, backup.identity must name a Secret" .Values.backup.identity }}, defaultMode: 0440}
             {{- else }}
-            - {name: certs, secret: {secretName: {{ .Release.Name }}-ca, defaultMode: 0440}}
+            - {name: certs, secret: {secretName: {{ .Values.ca | default (printf "%s-ca" .Release.Name) }}, defaultMode: 0440}}
             {{- end }}
 {{- end }}

@@ -131,7 +131,7 @@ spec:
             - {name: certs, mountPath: /etc/agi-dht/certs, readOnly: true}
       volumes:
         - {name: tmp, emptyDir: {}}
-        - {name: certs, secret: {secretName: {{ .Values.certs | default (printf "%s-ca" $name) }}, defaultMode: 0440}}
+        - {name: certs, secret: {secretName: {{ .Values.certs | default .Values.ca | default (printf "%s-ca" $name) }}, defaultMode: 0440}}
   volumeClaimTemplates:
     - metadata: {name: data}
       spec:
