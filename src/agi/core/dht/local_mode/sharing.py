@@ -10,8 +10,10 @@ from agi.core.dht.storage import files, retire
 
 
 def node_umask(folder: str, umask: int) -> int:
-    """Returns the starter's umask, relaxed for the users who may write the directory. Raises OSError."""
+    """Returns the starter's umask, adjusted so that exactly the directory's writers may write the node's files.
+    That includes its socket, which admits whoever may write it. Raises OSError."""
     directory = Path(folder).stat()
+    umask |= 0o022 & ~directory.st_mode
     if system.effective_user_id() == 0 != directory.st_uid:
         umask &= 0o022  # If the node crashes, the owner must still be able to read root's newest files.
     return umask & ~files.shared_permission_bits(directory)
