@@ -2,26 +2,35 @@
 
 from __future__ import annotations
 
+import os
+import shlex
 import shutil
+import signal
 import socket
 import ssl
 import subprocess
 import sys
+import threading
 from pathlib import Path
 
 import pytest
 from waiting import HANG_S, blocking_until
 
 from agi.core.dht import Consistency, SyncDHTClient
+from agi.core.dht.cli import main
 from agi.core.dht.errors import IdentityRefused, NotReady
 from agi.core.dht.local import LocalCluster
 
 pytestmark = [pytest.mark.long, pytest.mark.posix]
 
 
-def cli(*words: object) -> subprocess.CompletedProcess[str]:
+def attempt(*words: object) -> subprocess.CompletedProcess[str]:
     command = [sys.executable, "-m", "agi.core.dht.cli", *map(str, words)]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=HANG_S, check=False)
+    return subprocess.run(command, capture_output=True, text=True, timeout=HANG_S, check=False)
+
+
+def cli(*words: object) -> subprocess.CompletedProcess[str]:
+    done = attempt(*words)
     assert done.returncode == 0, done.stderr
     return done
 
@@ -72,25 +81,54 @@ def assert_only_ann_is_refused(cluster: LocalCluster, i: int, certs: Path) -> No
 
 
 def test_a_node_that_missed_a_revocation_and_restarts_alone_serves_no_user(certs: Path, tmp_path: Path) -> None:
+    cli("certs", "user", "local", "--role", "admin", "--certs", certs)
     own_directory = {2: {"security.certs": str(shutil.copytree(certs, tmp_path / "copy"))}}
     cluster = cluster_of(3, certs, per_node=own_directory)
     with cluster as nodes:
         nodes.stop_node(2)
-        as_admin(cluster, "access", "revoke", "ann")
+        for name in ("ann", "local", "admin"):
+            as_admin(cluster, "access", "revoke", name)
         nodes.stop_node(0)
         nodes.stop_node(1)
         nodes.start_node(2)
 
-        with SyncDHTClient.open(cluster.addresses[2], identity=certs / "admin.pem", timeout=HANG_S) as admin:
-            assert admin.get("k", consistency=Consistency.ONE) is None
-        ann = SyncDHTClient.open(cluster.addresses[2], identity=certs / "ann.pem", timeout=HANG_S)
-        with ann, pytest.raises(NotReady, match="roles"):
-            ann.put("k", b"v", consistency=Consistency.ONE, timeout=1)
+        for name in ("ann", "local", "admin"):
+            with SyncDHTClient.open(cluster.addresses[2], identity=certs / f"{name}.pem", timeout=HANG_S) as revoked:
+                with pytest.raises(NotReady, match="roles"):
+                    revoked.put("k", b"v", consistency=Consistency.ONE, timeout=0.5)
+                with pytest.raises(NotReady, match="roles"):
+                    revoked.get("k", consistency=Consistency.ONE, timeout=0.5)
+        lost = "n0,n1"
+        recover = "topology", "recover", "--lost", lost, "--connect", cluster.addresses[2]
+        refused = attempt(*recover, "--confirm", "dht", "--identity", certs / "admin.pem")
+        assert refused.returncode == NotReady.exit_code
+        cli(*shlex.split(refused.stderr.split("`")[1])[1:])
+        cli(*recover, "--identity", tmp_path / "copy/admin.pem")
+        shutil.copy(tmp_path / "copy/admin.pem", certs)
 
         nodes.start_node(0)
         nodes.wait_ready()
         assert_only_ann_is_refused(cluster, 2, certs)
         blocking_until((tmp_path / "copy/ann.revoked").exists)
+
+
+def test_an_admins_command_waits_until_a_restarted_node_has_the_roles(certs: Path) -> None:
+    cluster = cluster_of(2, certs)
+    with cluster as nodes:
+        nodes.stop_node(0)
+        nodes.stop_node(1)
+        nodes.start_node(1)
+        peer = cluster.node(1).announced["pid"]
+        os.kill(peer, signal.SIGSTOP)
+        try:
+            nodes.start_node(0)
+            thaw = threading.Timer(1.5, os.kill, (peer, signal.SIGCONT))
+            thaw.start()
+            words = "access", "set", "agent", "--connect", cluster.addresses[0], "--identity", certs / "admin.pem"
+            assert main(list(map(str, words))) == 0
+            thaw.join()
+        finally:
+            os.kill(peer, signal.SIGCONT)
 
 
 def test_a_revocation_holds_in_a_new_or_restored_cluster_with_the_same_certificates(

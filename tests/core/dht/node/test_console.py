@@ -124,7 +124,7 @@ async def test_a_semaphore_shows_how_many_callers_wait() -> None:
 
 
 @pytest.mark.real_time
-async def test_the_ssh_hint_has_the_servers_port() -> None:
+async def test_a_remote_browser_is_sent_to_the_console_command_and_not_to_a_tunnel() -> None:
     async with Cluster(1) as cluster:
         server = HttpServer({}, pages=_console(cluster))
         await server.listen("127.0.0.1", 0)
@@ -134,7 +134,8 @@ async def test_the_ssh_hint_has_the_servers_port() -> None:
         answer = await reader.read()
         writer.close()
         await server.close()
-    assert f"ssh -L {port}:localhost:{port} NODE" in answer.decode()
+    assert "`agi-dht console`" in answer.decode()
+    assert "ssh" not in answer.decode()
 
 
 async def test_a_dead_nodes_keys_are_counted_by_others() -> None:
@@ -300,6 +301,15 @@ async def test_locks_are_shown_with_holder_and_waiters() -> None:
 )
 def test_keys_are_only_for_browsers_on_this_machine(peer: str, headers: dict[str, str], shown: bool) -> None:
     assert (refused(PageRequest("/console/key", "", headers, peer)) == "") == shown
+
+
+@pytest.mark.parametrize(
+    ("peer", "host", "shown"),
+    [("10.0.0.5", "dht-1:7000", True), ("10.0.0.7", "dht-1:7000", False), ("10.0.0.5", "evil.example:7000", False)],
+)
+def test_the_nodes_machine_sees_keys_at_the_advertised_address(peer: str, host: str, shown: bool) -> None:
+    request = PageRequest("/console/key", "", {"host": host}, peer, reached="10.0.0.5")
+    assert (refused(request, "dht-1:7000") == "") == shown
 
 
 class _Stuck:

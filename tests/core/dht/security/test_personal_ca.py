@@ -16,13 +16,14 @@ from agi.core.dht.config import Config
 from agi.core.dht.node.lifecycle.tls_setup import certificate_of
 from agi.core.dht.protocol.access import ADMIN, USER, Principal
 from agi.core.dht.security import personal
-from agi.core.dht.security.authority import issue_to_file, open_authority
+from agi.core.dht.security.authority import drop_old, issue_to_file, issue_unsaved, open_authority, rotate
 from agi.core.dht.security.identity import identity_of
 from agi.core.dht.security.node_certificate import personal_node_identity
 from agi.core.dht.security.personal_identity import personal_identity
-from agi.core.dht.security.revoked import read_marks, write_marks
+from agi.core.dht.security.revoked import read_marks, was_issued, write_marks
 
 DAY_S = 86400
+ANN = Principal(personal.CLUSTER, USER, "ann", ("reader",))
 
 
 @pytest.fixture(autouse=True)
@@ -74,18 +75,17 @@ def test_a_node_closes_a_ca_that_others_may_change(directory, mode, key_mode, ex
 
 
 @pytest.mark.posix
-@pytest.mark.parametrize("words", ["user ann --role reader", "rotate", "copy host --rsh true"])
-def test_root_creates_no_ca_that_the_owner_of_the_home_cannot_read(directory, words, capsys):
+@pytest.mark.parametrize("has_home", [True, False], ids=["a service's home", "sudo -E"])
+@pytest.mark.parametrize("words", ["user ann --role reader", "rotate"])
+def test_root_gives_a_new_ca_to_the_owner_of_the_home(directory, words, has_home, tmp_path):
     if os.geteuid():
         pytest.skip("needs root")
-    directory.parent.mkdir()
-    os.chown(directory.parent, 61000, -1)
-    assert cli.main(["certs", *words.split()]) != 0
-    assert "start its node first" in capsys.readouterr().err
-    assert not directory.exists()
-
-    open_authority(directory, personal.CLUSTER)
+    if has_home:
+        directory.parent.mkdir()
+    os.chown(directory.parent if has_home else tmp_path, 61000, -1)
     assert cli.main(["certs", *words.split()]) == 0
+    for path in (directory.parent, directory, *(directory / name for name in ("ca.key", "ca.crt", "admin.pem"))):
+        assert path.stat().st_uid == 61000
 
 
 @pytest.mark.posix
@@ -114,10 +114,10 @@ def test_a_printed_identity_is_usable_and_says_what_it_opens(directory, capsysbi
     assert not (directory / "ann.pem").exists()
 
 
-def copy_to(*homes: Path) -> int:
+def copy_to(*arguments: object) -> int:
     """Each host is a directory, which a shell takes for its home."""
     remote_shell = shlex.join(["sh", "-c", f'{personal.HOME_VARIABLE}=$0 exec "$@"'])
-    return cli.main(["certs", "copy", *map(str, homes), "--rsh", remote_shell])
+    return cli.main(["certs", "copy", *map(str, arguments), "--rsh", remote_shell])
 
 
 @pytest.mark.posix
@@ -134,6 +134,47 @@ def test_a_copy_keeps_the_hosts_earlier_key_and_later_revocations(directory, tmp
         assert [path.read_bytes() for path in there.glob("ca.key.*")] == [earlier]
         assert read_marks(there) == {"ann": 5, "bob": 7}
     assert not any(path.stat().st_mode & 0o077 for path in (*there.glob("ca.key*"), there / "admin.pem"))
+
+
+@pytest.mark.posix
+@pytest.mark.parametrize(
+    "use",
+    [
+        lambda authority, there: issue_to_file(authority, there, ANN, (), 1),
+        lambda authority, there: issue_unsaved(authority, there, ANN, 1),
+        lambda authority, there: personal.mark_in_use(there),
+    ],
+    ids=["an identity", "a printed identity", "a cluster"],
+)
+def test_a_ca_in_use_is_replaced_only_by_a_rotation_or_on_request(directory, use, tmp_path, capsys):
+    def files() -> dict[str, bytes]:
+        return {name: (there / name).read_bytes() for name in ("ca.key", "ca.crt", "admin.pem")}
+
+    there = tmp_path / "there/certs"
+    use(open_authority(there, personal.CLUSTER)[0], there)
+    before = files()
+    assert copy_to(there.parent) != 0
+    assert "--replace" in capsys.readouterr().err
+    assert files() == before
+
+    assert copy_to(there.parent, "--replace") == 0
+    assert f"{there.parent}:{there}" in capsys.readouterr().out
+    for step in (rotate, rotate, lambda directory, _: drop_old(directory)):
+        step(directory, personal.CLUSTER)
+        assert copy_to(there.parent) == 0
+        assert files() == {name: (directory / name).read_bytes() for name in files()}
+
+    rotate(there, personal.CLUSTER)
+    assert copy_to(there.parent) != 0, "this would undo the host's own rotation"
+
+
+@pytest.mark.posix
+@pytest.mark.parametrize(
+    "remote_shell", ["true", "sh -c 'sh </dev/null'", "sh -c 'sed s/^MII/XMII/ | AGI_DHT_HOME=$0 sh'"]
+)
+def test_a_copy_that_does_not_arrive_fails(remote_shell, tmp_path, capsys):
+    assert cli.main(["certs", "copy", str(tmp_path / "there"), "--rsh", remote_shell]) != 0
+    assert "did not arrive" in capsys.readouterr().err
 
 
 @pytest.mark.posix
@@ -157,3 +198,9 @@ async def test_a_client_needs_no_step_where_the_system_names_no_user(monkeypatch
             assert client._core.live().connections.identity.is_personal
     finally:
         await server.stop()
+
+
+def test_a_printed_identity_counts_as_issued(directory):
+    issue_unsaved(open_authority(directory, personal.CLUSTER)[0], directory, ANN, 1)
+    assert was_issued(directory / "ann.pem")
+    assert not was_issued(directory / "anne.pem")

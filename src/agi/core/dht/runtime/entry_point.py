@@ -9,7 +9,7 @@ import os
 import re
 import stat
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -46,7 +46,13 @@ _UNREPEATABLE_OPTIONS = frozenset(
 """Options that select what a command acts on. If the last one won, the command would skip or change the wrong data."""
 
 
-def run(command: click.Command, arguments: Sequence[str] | None = None, *, name: str) -> int:
+def run(
+    command: click.Command,
+    arguments: Sequence[str] | None = None,
+    *,
+    name: str,
+    describe: Callable[[DHTError], str] = str,
+) -> int:
     """Runs a command and returns its exit code. errors.py defines a code for each error class; usage errors exit with
     2.
 
@@ -72,7 +78,7 @@ def run(command: click.Command, arguments: Sequence[str] | None = None, *, name:
     except DHTError as error:
         few = error.answered < error.needed and isinstance(error, Unavailable | OutcomeUnknown)
         missing = "; `agi-dht status` names the missing nodes" if few else ""
-        sys.stderr.write(f"error: {printable(str(error))}{missing}\n")
+        sys.stderr.write(f"error: {printable(describe(error))}{missing}\n")
         return error.exit_code
     finally:
         for variable in os.environ.keys() - environment.keys():

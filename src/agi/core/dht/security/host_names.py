@@ -64,6 +64,14 @@ class HostNames:
         return is_dns_name(name) and _short(name).lower() == _short(self._name).lower()
 
 
+def is_this_host(host: str) -> bool:
+    """Whether a name or address is this host's, as far as that is known without a lookup."""
+    name = socket.gethostname()
+    with contextlib.suppress(ValueError):
+        return ip_address(host).is_loopback or host in _interface_addresses()
+    return host.lower() == "localhost" or _short(name).lower() == _short(host).lower()
+
+
 def _short(name: str) -> str:
     return name.partition(".")[0]
 

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import os
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 import click
@@ -13,7 +11,6 @@ from agi.core.dht.cli import output
 from agi.core.dht.cli.connection import addresses, cluster_options, connection_options
 from agi.core.dht.errors import OutcomeUnknown, Unavailable
 from agi.core.dht.security import personal
-from agi.core.dht.security.dns_and_env_names import IDENTITY_VARIABLE
 
 if TYPE_CHECKING:
     from agi.core.dht.protocol.roles import RoleCommand, Table
@@ -95,23 +92,25 @@ def revoke(user: str) -> None:
 
         agi-dht access revoke ann
     """
+    from agi.core.dht.protocol.access import ADMIN
     from agi.core.dht.protocol.roles import RoleCommand
-    from agi.core.dht.security.authority import file_name, has_authority
-    from agi.core.dht.security.revoked import latest_issue_time, remember
+    from agi.core.dht.security.authority import file_name, has_authority, renewed_admin
+    from agi.core.dht.security.revoked import latest_issue_time, remember, was_issued
 
-    own = os.environ.get(IDENTITY_VARIABLE)
-    directory = Path(own).parent if own else personal.directory()
+    directory = personal.directory_of_identity()
     identity = directory / f"{file_name(user)}.pem"
     if not has_authority(directory):
         _send_command(RoleCommand("revoke", user))
         return
-    if not identity.exists():
+    if not was_issued(identity):
         output.note(f"{directory} has no identity for {user!r}; check the spelling, which is case-sensitive")
     table = _send_command(RoleCommand("revoke", user, made=latest_issue_time(identity)))
     try:
         remember(identity, table.revoked[user])
     except OSError as error:
         output.note(f"{directory} cannot be written ({error.strerror}): a new identity may need `certs user --after`")
+    if user == ADMIN and personal.is_directory(directory):  # On a host without a node, nothing else would.
+        renewed_admin(directory, personal.CLUSTER)
 
 
 @access.command()

@@ -16,6 +16,7 @@ from agi.core.dht.node.http.server import Answer, HttpServer, PageRequest, Route
 from agi.core.dht.node.node import ClusterNode
 from agi.core.dht.node.replication_status import under_replication_reasons
 from agi.core.dht.security.identity import Identity
+from agi.core.dht.transport.trust import plaintext_reason
 
 _openmetrics: Callable[[NodeSamples], bytes] = openmetrics.generate_latest
 OPEN_PAGES = ("/healthz", "/readyz")
@@ -26,7 +27,7 @@ METRICS_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 def admin_server(node: ClusterNode) -> HttpServer:
     """Returns the node's HTTP server, not yet listening."""
     guard = node.guard
-    console = Console(NodeSource(node), node.clock)
+    console = Console(NodeSource(node), node.clock, node.address)
 
     async def pages(request: PageRequest) -> Answer | None:
         return await (_metrics(node, request) if request.path == "/metrics" else console(request))
@@ -41,6 +42,9 @@ def admin_server(node: ClusterNode) -> HttpServer:
         pages=pages,
         admissions=guard.admissions,
         actions=console.answer_post,
+        on_refused=lambda peer: node.refusals.add(
+            "request_refused", plaintext_reason(guard.identity, "HTTP"), peer=peer
+        ),
     )
 
 
