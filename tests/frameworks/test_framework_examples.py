@@ -51,4 +51,4 @@ def test_example_answers_questions_from_the_documentation() -> None:
     done = subprocess.run(program, capture_output=True, text=True, timeout=400, check=False)
     assert done.returncode == 0, done.stderr
     assert "(a node was killed" in done.stdout
-    assert "docs/encryption-and-audit.md" in done.stdout
+    assert "docs/security.md" in done.stdout

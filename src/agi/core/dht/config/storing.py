@@ -117,7 +117,7 @@ class SearchConfig:
 
 @dataclass(frozen=True, slots=True)
 class AuditConfig:
-    """The audit log of client activity (docs/encryption-and-audit.md)."""
+    """The audit log of client activity (docs/security.md)."""
 
     level: str = knob(
         AUTO,

@@ -38,6 +38,9 @@ def set_role(role: str, read: tuple[str, ...], write: tuple[str, ...], lock: tup
     {user} in a prefix expands to the user's name, which gives each user a private key range. An empty prefix matches
     all keys. Connected users get the new permissions within 2 seconds.
 
+    A scan needs permission for its entire range, a condition on a value needs permission to read it, and a fenced write
+    needs permission for its lock.
+
     The chunks of a large value need the same permission as its key. Deleting them with `delete --large`, or changing
     their TTL, also needs permission to read that key.
 
@@ -78,7 +81,8 @@ def revoke(user: str) -> None:
     """Revoke a user, invalidating all identities issued so far.
 
     The user's connections are closed within 2 seconds, or when a node that is down reconnects. A Redis connection
-    without a subscription stays open, but has no access to keys. To restore access, issue a new identity.
+    without a subscription stays open, but has no access to keys. To restore access, issue a new identity. Like any
+    change of roles, a revocation needs a quorum.
 
     The nodes also save the revocation in their certificate directory, so it holds in every cluster that uses that.
 

@@ -28,6 +28,19 @@ def verify(context: click.Context, files: tuple[Path, ...], certs: Path | None) 
     FILES are audit logs, or directories that contain them. Pass the logs of all nodes together, because they also
     attest to each other.
 
+    Signatures also reveal rewritten and truncated logs. Keep the logs of replaced nodes, because their absence looks
+    like a deletion, and do not rotate the files with other tools.
+
+    Each line is a JSON object with "n", "at", "what", "who", "from", "keys", "trace" and "chain". "who" is the
+    certificate's user, followed by a name that the client chooses. Replicas may log one request with the same "trace".
+
+    An entry is written before its request runs, so the request may have failed, and a node with a full disk refuses it.
+    Entries survive kill -9, but a power loss can lose the last second, or leave a gap that is reported as tampering.
+
+    The log omits HTTP requests other than refused ones and those for the console's keys and locks, failed TLS
+    handshakes of gRPC clients, and the addresses and logins of Redis clients. A wrong Redis password appears in the
+    node's own log.
+
     Exit code 20: a log failed verification.
 
     --json prints [{"node", "log", "first", "last": line numbers, "since", "until": UTC, "signed": the last line covered

@@ -28,6 +28,12 @@ def key_file(file: Path, rotate: bool, drop_old: bool) -> None:
     "sealed". Drop the old keys only once every node that uses the file shows the new one. A stopped node still needs
     them. So do earlier snapshots, so copy the file before --drop-old.
 
+    Nodes can share a key file or have their own. To encrypt a running cluster, restart them one at a time with the
+    setting. RocksDB encrypts existing data in the background, but the Redis store only when a key is next written.
+    Until "sealed" shows "whole": true, it lists any older snapshots and retired directories, which you must delete.
+
+    To go back to plaintext, move one node's data directory away at a time, and start it with --replace and its own id.
+
     --json prints {"file", "keys": [key ids; the first one encrypts]}.
 
     Examples:
