@@ -18,14 +18,6 @@ def expired_message(source: str, who: str, until: float) -> str:
     return f"{source}: the certificate of {who} expired at {iso_time(until)}: issue a new one with `agi-dht certs`"
 
 
-def revoked_message(who: str, mark: int) -> str:
-    """Returns the error message for an identity that was issued before its user's revocation at `mark`."""
-    return (
-        f"{who} was revoked: only an identity issued later is valid. If this one was, a clock was wrong: reissue it "
-        f"with `agi-dht certs user --after {iso_time(mark)}`"
-    )
-
-
 def revocation_message(who: Principal, mark: int, certs: Path | None = None) -> str:
     """Returns the error message for an identity that was issued before its user's revocation at `mark`."""
     return (
