@@ -92,6 +92,17 @@ async def test_nodes_with_their_own_home_form_and_a_newcomer_cannot_break_them(i
         await accounts[2].run(new_home, *PUT)
 
 
+async def test_nodes_of_one_host_with_different_homes_name_the_copy(folder):
+    async with hosts(folder, 1) as (one,):
+        owner = Account(one, OWNER, folder / "owner")
+        serve = *SERVER, "--set", "security.admit_owner=false"
+        async with (
+            owner.running("AGI_DHT_HOME=a", *serve, "--port", "7000", "--peers", "localhost:7001") as node,
+            owner.running("AGI_DHT_HOME=b", *serve, "--port", "7001", "--peers", "localhost:7000"),
+        ):
+            await until(lambda: suggestions(node.said(), "certs copy"))
+
+
 async def test_another_user_of_the_host_is_admitted_by_either_sides_advice(folder):
     async with hosts(folder, 1) as (one,):
         owner, other = Account(one, OWNER, folder / "owner"), Account(one, OTHER, folder / "other")
