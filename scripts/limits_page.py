@@ -104,7 +104,7 @@ they are tested, and for limits that only a failure can reach.
 | Timeout of a call, including a transaction, but not of a wait for a lock or a job | above 0, at most {types.TIMEOUT_S_MAX:g} s | `InvalidRequest` |
 | Lease of a lock (`ttl`) | {locks.LEASE_MS_MIN / 1000:g} s to {locks.LEASE_MS_MAX // HOUR_MS} hours | `InvalidTTL` |
 | Permits of a semaphore | 1 to {semaphores.SLOTS_MAX:,} | `InvalidRequest` |
-| Keys that a transaction reads or writes | {attempt.KEYS_MAX} | `InvalidRequest` |
+| Keys that a transaction reads or writes | {attempt.KEYS_MAX}, or {attempt.BULK_KEYS_MAX:,} if submitted jobs take it past that | `InvalidRequest` |
 | Total size of the values that a transaction writes | {size(attempt.BYTES_MAX)} | `InvalidRequest` |
 | Length of a lock's name | that of a key, less the {len(types.LOCK_PREFIX)} bytes of `{types.LOCK_PREFIX.decode()}` | `InvalidKey` |
 | Keys of `get_many`, `put_many` and `delete_many` | none; the client splits them into frames of up to {batch.BATCH_KEYS_MAX:,} keys and {size(types.BATCH_BYTES_MAX)}, so a call is not atomic | `BatchError` with the keys that failed |
