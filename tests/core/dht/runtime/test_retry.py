@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import math
 from collections.abc import Awaitable, Callable, Sequence
 from types import SimpleNamespace
 from typing import Any
@@ -10,6 +11,8 @@ from unittest import mock
 
 import pytest
 
+from agi.core.dht.client.api import queue_store
+from agi.core.dht.client.queues.map_jobs import MapJobs
 from agi.core.dht.client.ranks import patient
 from agi.core.dht.errors import (
     AccessDenied,
@@ -42,6 +45,19 @@ async def patiently(attempt: Attempt) -> None:
         await patient.patiently(mock.Mock(), attempt)
 
 
+async def as_worker(attempt: Attempt) -> None:
+    core = SimpleNamespace(connected=False, rng=SimpleNamespace(random=float))
+    with mock.patch.object(queue_store, "core_of", lambda _: core):
+        store = queue_store.ClientQueueStore(mock.Mock(delete_many=attempt), math.inf, mock.Mock())
+    await store.delete(KEYS)
+
+
+async def as_map(attempt: Attempt) -> None:
+    jobs = mock.Mock(error=None, unsent=[], _series=mock.Mock(submit=attempt))
+    jobs.context.submitter.new_jobs.return_value = []
+    await MapJobs._submit(jobs, [])
+
+
 LOOPS: dict[str, Callable[[Attempt], Awaitable[None]]] = {
     "writes": lambda attempt: retry_until_known(attempt, 0.1),
     "integrations": lambda attempt: OwnKeys(mock.Mock, None, retry_for_s=0.1).call_with_retries(attempt),
@@ -58,7 +74,7 @@ async def check(loop: Callable[[Attempt], Awaitable[None]], errors: Sequence[DHT
     """Fails the attempts with these errors, of which the last repeats."""
     raised: list[DHTError] = []
 
-    async def attempt(*_: Any) -> None:
+    async def attempt(*_: Any, **__: Any) -> None:
         raised.append(errors[min(len(raised), len(errors) - 1)])
         raise raised[-1]
 
@@ -73,7 +89,12 @@ async def test_an_error_promises_what_all_attempts_have_promised(loop: str) -> N
         await check(LOOPS[loop], errors)
 
 
-@pytest.mark.parametrize("last", [StorageFull("no"), AccessDenied("no")])
-async def test_a_ranks_error_promises_what_all_attempts_have_promised(last: DHTError) -> None:
+@pytest.mark.parametrize(
+    ("loop", "last"),
+    [*itertools.product([patiently, as_map], [StorageFull("no"), AccessDenied("no")]), (as_worker, AccessDenied("no"))],
+)
+async def test_the_error_of_an_endless_loop_promises_what_all_attempts_have_promised(
+    loop: Callable[[Attempt], Awaitable[None]], last: DHTError
+) -> None:
     for errors in itertools.product([*REFUSALS, UNKNOWN], repeat=2):
-        await check(patiently, [*errors, last])
+        await check(loop, [*errors, last])
