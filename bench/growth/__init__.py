@@ -8,7 +8,6 @@
 | `site` | runs one cluster |
 | `measure` | applies load to it and measures it |
 | `runner` | runs the rounds |
-| `theory` | defines each metric's cost model, and compares the results with it |
 | `report`, `plots` | present the results |
 
 In each round, each cluster is started on its data, measured at all its points, and stopped, with no other cluster

@@ -31,7 +31,7 @@ FULL_BUDGET_S = 8 * 3600.0
 def main() -> None:
     parser = argparse.ArgumentParser(
         prog="python -m bench growth",
-        description="Throughput, latency, CPU, memory, disk and start-up as work grows, compared with cost models.",
+        description="Throughput, latency, CPU, memory, disk and start-up as work grows.",
     )
     parser.add_argument("--dimensions", default=",".join(DIMENSIONS), help="what to vary, out of %(default)s")
     parser.add_argument(
@@ -44,7 +44,7 @@ def main() -> None:
         "--folder", type=Path, default=Path(tempfile.gettempdir()), help="for the data of the run: %(default)s"
     )
     parser.add_argument("--json", type=Path, metavar="FILE", help="write the results to this file")
-    parser.add_argument("--plots", type=Path, metavar="DIR", help="plot each dimension and its cost models here")
+    parser.add_argument("--plots", type=Path, metavar="DIR", help="plot each dimension here")
     parser.add_argument("--read", type=Path, metavar="FILE", help="report on these results without a run")
     pages.add_option(parser)
     given = parser.parse_args()

@@ -1,4 +1,4 @@
-"""The detailed plots: one file per dimension, showing the results and their cost models."""
+"""The detailed plots: one file per dimension."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from statistics import median
 from typing import TYPE_CHECKING
 
 from bench.growth.plan import DIMENSIONS
-from bench.growth.report import FIGURES, verdicts
+from bench.growth.report import FIGURES
 from bench.growth.runner import Results
 
 from lab.plots import Plot
@@ -39,7 +39,6 @@ def write(results: Results, directory: Path) -> list[Path]:
 
 def _draw(dimension: str, plot: Plot, results: Results) -> None:
     points = results.dimensions[dimension]
-    judged = {verdict.figure: verdict for verdict in verdicts(results, dimension)}
     for panel, (title, unit, figures) in enumerate(PANELS.get(dimension, (CPU, TAIL))):
         axes = plot.axes(panel, title, DIMENSIONS[dimension], unit)
         _scale(axes, [point.x for point in points])
@@ -47,9 +46,6 @@ def _draw(dimension: str, plot: Plot, results: Results) -> None:
             there = [point for point in points if FIGURES[figure](point)]
             series = "".join(letter if letter.isalnum() else "-" for letter in figure.lower())
             plot.line(axes, series, figure, [p.x for p in there], [median(FIGURES[figure](p)) for p in there])
-            if figure in judged:
-                xs = [p.x for p in there if min(FIGURES[figure](p)) > 0]
-                plot.line(axes, f"{series}-theory", f"{figure}, theory", xs, judged[figure].fitted, dashed=True)
         plot.legend(axes)
 
 

@@ -1,4 +1,4 @@
-"""The Markdown report: a table for each dimension, and a comparison of each metric with its cost model."""
+"""The Markdown report: a table for each dimension."""
 
 from __future__ import annotations
 
@@ -7,9 +7,8 @@ from collections.abc import Callable, Sequence
 from statistics import median
 from typing import TypeAlias
 
-from bench.growth.plan import DIMENSIONS, Base
+from bench.growth.plan import DIMENSIONS
 from bench.growth.runner import Point, Results
-from bench.growth.theory import RULES, SENTENCES, Verdict, interpolate, judge
 from bench.peers.stats import number
 
 FIGURES: dict[str, Callable[[Point], list[float]]] = {
@@ -23,7 +22,7 @@ FIGURES: dict[str, Callable[[Point], list[float]]] = {
     "start after kill -9, ready": lambda point: [start.ready_s for start in point.killed],
     "start, trees built": lambda point: [start.trees_s for start in point.starts if start.trees_s is not None],
 }
-"""The metrics that have cost models, each as a function that returns one value per round."""
+"""The metrics that are plotted, each as a function that returns one value per round."""
 Row: TypeAlias = tuple[str, Callable[[Point], str]]
 
 
@@ -100,69 +99,20 @@ ROWS: dict[str, tuple[Row, ...]] = {
 }
 
 
-def base_of(results: Results) -> Base:
-    return Base(results.nodes, results.factor, results.value_bytes, results.callers, results.keys)
-
-
-def thinning(results: Results, figure: str) -> Callable[[int], float] | None:
-    """Returns a function from the number of nodes to the factor by which a call's cost grows because each node serves
-    fewer callers, and so batches less. The costs come from the callers dimension; returns None if that was not
-    measured."""
-    of = FIGURES[figure.replace("p99", "CPU")]
-    points = [(float(point.x), median(of(point))) for point in results.dimensions.get("callers", []) if of(point)]
-    if len(points) < 2:
-        return None
-    base = base_of(results)
-    at_base = interpolate(base.callers, points)
-    return lambda nodes: max(1.0, interpolate(base.callers * base.nodes / nodes, points) / at_base)
-
-
-def verdicts(results: Results, dimension: str) -> list[Verdict]:
-    """Compares each metric of a dimension with its model, if there are enough points."""
-    found = []
-    for rule in RULES[dimension]:
-        rounds = [(point.x, FIGURES[rule.figure](point)) for point in results.dimensions[dimension]]
-        verdict = judge(rule, base_of(results), rounds, thinning(results, rule.figure) if rule.thinned else None)
-        if verdict is not None:
-            found.append(verdict)
-    return found
-
-
-def faster(results: Results) -> list[str]:
-    """Lists the metrics that grow faster than their models predict."""
-    return [
-        f"{dimension}: {each.figure} from {each.where[0]:,} to {each.where[1]:,}, {each.strain:.2f} times the model"
-        for dimension in results.dimensions
-        for each in verdicts(results, dimension)
-        if each.faster
-    ]
-
-
 def text(results: Results) -> str:
     """Returns the whole report."""
-    base = base_of(results)
     lines = [
         f"{results.provenance} The load average was {results.load} at the start.",
         f"Medians of {results.rounds} round{'s' if results.rounds != 1 else ''} of {results.seconds:g} s per point"
         f"{', a quick run' if results.quick else ''}; the run took {results.took_s / 60:.0f} minutes. Baseline: "
-        f"{base.nodes} nodes, {base.factor} replicas, {base.value_bytes} B values, {base.callers} callers, "
-        f"{base.keys:,} keys, RocksDB, `wal_sync: group`, QUORUM.",
+        f"{results.nodes} nodes, {results.factor} replicas, {results.value_bytes} B values, {results.callers} callers, "
+        f"{results.keys:,} keys, RocksDB, `wal_sync: group`, QUORUM.",
         "",
     ]
-    found = faster(results)
-    if found:
-        lines += ["**Growing faster than the model:**", "", *(f"- {each}" for each in found), ""]
-    else:
-        lines += ["No metric grows faster than its model.", ""]
     for dimension, points in results.dimensions.items():
         head = [DIMENSIONS[dimension], *(f"{point.x:,}" for point in points)]
         rows = [[label, *(cell(point) for point in points)] for label, cell in ROWS.get(dimension, CALLS)]
-        lines += [f"### {_title(dimension)}", "", SENTENCES[dimension], ""]
-        lines += [*_table(head, rows), ""]
-        judged = verdicts(results, dimension)
-        if judged:
-            head = ["last point / first", "measured", "model", "slope", "model slope", "strain", "verdict"]
-            lines += [*_table(head, [_verdict(each) for each in judged]), ""]
+        lines += [f"### {_title(dimension)}", "", *_table(head, rows), ""]
     return "\n".join(lines).rstrip()
 
 
@@ -171,21 +121,6 @@ def _title(dimension: str) -> str:
     return {"nodes-scaled": "Nodes, callers in proportion", "per-host": "Several nodes on one host"}.get(
         dimension, name[0].upper() + name[1:]
     )
-
-
-def _verdict(each: Verdict) -> list[str]:
-    judgement = "matches the model"
-    if each.faster:
-        judgement = f"**faster**, {each.where[0]:,} to {each.where[1]:,}"
-    return [
-        each.figure,
-        number(each.factor),
-        number(each.theory),
-        f"{each.slope:.2f}",
-        f"{each.theory_slope:.2f}",
-        f"{each.strain:.2f}",
-        judgement,
-    ]
 
 
 def _table(head: list[str], rows: list[list[str]]) -> list[str]:
