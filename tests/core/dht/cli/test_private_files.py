@@ -66,6 +66,8 @@ def test_a_published_store_stays_readable_and_its_copies_are_private(run_cli, tm
         directory_with(0o755, tmp_path / name)
     with SyncDHTClient.open(store) as client:
         client.put("a/b", b"secret")
+    store.chmod(0o755)
+    with SyncDHTClient.open(store) as client:
         client.snapshot()
         client.snapshot(tmp_path / "backup")
         for name in ("dump.jsonl", "new", "existing"):
