@@ -98,6 +98,7 @@ def test_a_node_that_missed_a_revocation_and_restarts_alone_serves_no_user(certs
                     revoked.put("k", b"v", consistency=Consistency.ONE, timeout=0.5)
                 with pytest.raises(NotReady, match="roles"):
                     revoked.get("k", consistency=Consistency.ONE, timeout=0.5)
+        assert b"roles" in redis_reply(cluster, 2, certs / "admin.pem", b"PUBSUB CHANNELS")
         lost = "n0,n1"
         recover = "topology", "recover", "--lost", lost, "--connect", cluster.addresses[2]
         refused = attempt(*recover, "--confirm", "dht", "--identity", certs / "admin.pem")

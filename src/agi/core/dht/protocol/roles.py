@@ -17,7 +17,7 @@ from typing import TypeVar
 import msgspec
 
 from agi.core.dht.errors import UNREADABLE, InvalidRequest
-from agi.core.dht.protocol.access import BUILT_IN, RESERVED, ROLE_NAME, USER_NAME, Permissions, Principal
+from agi.core.dht.protocol.access import ADMIN, BUILT_IN, RESERVED, ROLE_NAME, USER_NAME, Permissions, Principal
 from agi.core.dht.types import KEY_BYTES_MAX
 
 TABLE_KEY = RESERVED + b"roles"
@@ -167,6 +167,12 @@ def permissions_of(who: Principal, table: Table) -> Permissions:
     for name in who.roles:
         union |= permissions(name)
     return union
+
+
+def is_new_admin(who: Principal, after: int) -> bool:
+    """Whether this is an admin who may use a node that started at `after`, although it may have missed a revocation. No
+    such revocation covers a newer identity."""
+    return ADMIN in who.roles and who.since > after
 
 
 def is_revoked(who: Principal, table: Table) -> bool:

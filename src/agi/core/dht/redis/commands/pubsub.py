@@ -98,6 +98,7 @@ _register_subscribe("SSUBSCRIBE", "s")
 @call(-2)
 async def pubsub(session: Session, what: bytes, *words: bytes) -> Any:
     """Handles PUBSUB. It reports only this node's subscribers, as a Redis Cluster node does."""
+    await session.wait_for_roles()
     title = what.upper()
     subscribers = session.port.channels.subscribers
     kind = "s" if title.startswith(b"SHARD") else ""

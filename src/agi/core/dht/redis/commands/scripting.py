@@ -202,6 +202,7 @@ async def script(session: Session, what: bytes, *words: bytes) -> Any:
         case b"FLUSH":
             if len(words) > 1 or any(word.upper() not in (b"SYNC", b"ASYNC") for word in words):
                 raise RedisError("ERR SCRIPT FLUSH only support SYNC|ASYNC option")
+            await session.wait_for_roles()
             known.forget()
             return OK
         case b"KILL":

@@ -162,6 +162,7 @@ async def client(session: Session, what: bytes, *words: bytes) -> Any:
             need(words, 0, "client|info")
             return Verbatim(session.described.encode() + b"\n")
         case b"LIST":
+            await session.wait_for_roles()
             found = _same_user(session)
             match [word.upper() for word in words]:
                 case []:
@@ -175,8 +176,10 @@ async def client(session: Session, what: bytes, *words: bytes) -> Any:
                     raise SYNTAX
             return Verbatim("".join(f"{each.described}\n" for each in found).encode())
         case b"KILL" if words:
+            await session.wait_for_roles()
             return _kill(session, words)
         case b"UNBLOCK" if words:
+            await session.wait_for_roles()
             number = integer(words[0])
             how = words[1].upper() if len(words) > 1 else b"TIMEOUT"
             if len(words) > 2 or how not in (b"TIMEOUT", b"ERROR"):
