@@ -9,7 +9,7 @@ from pathlib import Path
 
 RELEASE = "0.17.0"
 """The last release, whose programs keep working and whose nodes can serve beside today's."""
-COMMITS = {RELEASE: "9ba2dd46", "0.16.0": "1196721b"}
+COMMITS = {RELEASE: "9ba2dd46"}
 ROOT = Path(__file__).parents[1]
 GIT_TIMEOUT_S = 120.0
 

@@ -197,7 +197,7 @@ def test_status_reports_missing_data_after_a_forced_leave(
         assert run_cli("wait-healthy", "--json").json == {"healthy": True, "unchecked": [], "too_few": [too_few]}
         told = run_cli("status")
         assert told.code == 0
-        assert told.text.splitlines()[-2:] == ["replication is not whole:", too_few]
+        assert told.text.splitlines()[-2:] == ["the cluster is under-replicated:", too_few]
 
 
 @pytest.mark.heavy

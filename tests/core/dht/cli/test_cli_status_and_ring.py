@@ -72,7 +72,6 @@ def test_status_shows_the_state_of_every_node(dht: Any, cluster: Any) -> None:
     assert lines[4:] == [
         "failures tolerated now: 1 (quorums are 2 of 3 replicas)",
         "the cluster is fully replicated",
-        "replication is whole",
     ]
     one = dht("status", "--connect", f"127.0.0.1:1,{cluster.cluster.addresses[2]}")
     assert one.code == 0
@@ -281,7 +280,7 @@ def test_commands_while_nodes_die(run_cli: Any, helpers: Any, tmp_path: Path, mo
         assert lines[2].endswith("1/2")
         assert not any(line.startswith("n1 to n0: ") for line in lines[4:])
         assert lines[4] == "failures tolerated now: 0 (quorums are 2 of 3 replicas)"
-        assert lines[5] == "replication is not whole:"
+        assert lines[5] == "the cluster is under-replicated:"
         assert lines[6].startswith("n0 does not answer: ")
 
         def everybody_says_the_same() -> bool:

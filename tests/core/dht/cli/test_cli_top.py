@@ -31,7 +31,7 @@ def test_once_reports_whether_the_cluster_is_fully_replicated(dht: Any) -> None:
     assert shown.json["failures_tolerated"] == 1
     assert [(row["node_id"], row["state"]) for row in shown.json["nodes"]] == [(f"n{i}", "ready") for i in range(3)]
     lines = dht("top", "--once").text.splitlines()
-    assert lines[0] == "Replication is whole. 1 more node may fail."
+    assert lines[0] == "Fully replicated. 1 more node may fail."
     assert lines[1].count("/s") == 3
     assert lines[2].split()[:2] == ["node", "state"]
     assert [line.split()[0] for line in lines[3:]] == ["n0", "n1", "n2"]

@@ -165,7 +165,7 @@ async def test_grpc_reports_a_refused_read_with_the_status_that_its_retry_policy
         (get_message("cached"), True),
         (ReplicaRead(0, 1, "", [b"cold"], timeout_ms=100), False),
         (ReplicaRead(0, 1, "", [b"cold"], timeout_ms=60_000), True),
-        (ReplicaRead(0, 1, "", [b"cold"]), True),  # As a coordinator of version 0.16.0 sends it.
+        (ReplicaRead(0, 1, "", [b"cold"]), True),
     ],
 )
 async def test_an_overloaded_disk_judges_each_read_by_its_own_deadline(read, is_served):

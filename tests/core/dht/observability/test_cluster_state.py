@@ -60,7 +60,7 @@ def test_rates_are_summed_and_the_worst_node_determines_the_state() -> None:
     assert 100 < found["write_p99_ms"] <= 250
     assert found["missing"] == ["b: c is down", "b: 5 hints wait for c"]
     assert [(row["state"], row["cpu"], row["operations_s"]) for row in found["nodes"]] == [("ready", 0.25, 70)] * 2
-    assert headline(found) == "Replication is not whole. No further failure is tolerated."
+    assert headline(found) == "Under-replicated. No further failure is tolerated."
 
 
 def test_a_reason_shared_by_all_nodes_is_listed_once() -> None:
@@ -116,7 +116,7 @@ def test_waiting_and_joining_nodes_show_their_state() -> None:
     answers = {"a": _answer(ready=False, waiting_for="too few peers"), "b": _answer()}
     found = summarize([_member("a"), _member("b", "joining")], answers)
     assert [(row["state"], row["error"]) for row in found["nodes"]] == [("waiting", "too few peers"), ("joining", "")]
-    assert headline(found) == "Replication is whole. 1 more node may fail."
+    assert headline(found) == "Fully replicated. 1 more node may fail."
 
 
 @pytest.mark.parametrize(("place", "low", "high"), [(0, 0, 0.0001), (4, 0.001, 0.0025), (15, 5, 10), (16, 10, 10)])

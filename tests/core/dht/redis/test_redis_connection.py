@@ -14,7 +14,7 @@ from structlog.testing import capture_logs
 from waiting import HANG_S, until
 
 from agi.core.dht.client.extension import core_of
-from agi.core.dht.errors import BatchError, DHTError, StorageFull, TimedOut
+from agi.core.dht.errors import DHTError, StorageFull, TimedOut
 from agi.core.dht.parts.redis_lists import CHUNK_PREFIX
 from agi.core.dht.protocol.access import USER, Principal
 from agi.core.dht.redis import connection
@@ -287,14 +287,14 @@ async def test_a_port_that_cannot_reach_the_cluster_sends_sentinel_clients_away(
         port = ask.session.port
         connected = asyncio.create_task(replies_to(ask, b"PING\r\n"))
         await until(lambda: port.counts["PING"])
-        put_many = AsyncMock(side_effect=BatchError({"resp:port:n0": error, "resp:port-knows-pieces:n0": error}))
-        monkeypatch.setattr(ask.client, "put_many", put_many)
+        put = AsyncMock(side_effect=error)
+        monkeypatch.setattr(ask.client, "put", put)
         advertising = asyncio.create_task(port.places.advertise(port.close_clients_when_answered))
-        await until(lambda: put_many.call_count > endpoints.DOWN_AFTER_FAILURES)
+        await until(lambda: put.call_count > endpoints.DOWN_AFTER_FAILURES)
         assert [each.is_dismissed for each in port.sessions.values()] in (([], [True]) if is_down else ([False],))
         assert (b"s_down" in (await ask("SENTINEL MASTERS"))[0][b"flags"]) == is_down
         assert (await ask("SENTINEL GET-MASTER-ADDR-BY-NAME mymaster") is NO_LIST) == is_down
-        put_many.side_effect = None
+        put.side_effect = None
         await until(lambda: not port.places.is_down)
         port.close_clients_when_answered()
         assert await connected == b"+PONG\r\n"

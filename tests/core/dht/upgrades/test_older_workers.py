@@ -1,4 +1,4 @@
-"""The last release's workers know nothing of dependencies, and still start no job early (J10)."""
+"""The last release's workers run the jobs that today's clients submit."""
 
 from __future__ import annotations
 
@@ -19,25 +19,6 @@ from agi.core.dht import SyncDHTClient
 with SyncDHTClient.open(sys.argv[1]) as client:
     print(client.queue(sys.argv[2]).work(lambda body: body, idle=0.5))
 """
-
-
-def test_an_older_worker_leaves_a_blocked_job_alone(tmp_path):
-    with LocalCluster(1, tmp_path) as cluster, cluster.client(timeout=30) as client:
-
-        def jobs_done_by_older_worker(queue):
-            command = sys.executable, "-c", WORKER, cluster.addresses[0], queue
-            environment = os.environ | {"PYTHONPATH": str(package("0.16.0"))}
-            return int(subprocess.run(command, env=environment, check=True, stdout=subprocess.PIPE, timeout=120).stdout)
-
-        joins = client.queue("joins")
-        part = client.queue("parts").submit(b"part")
-        blocked = joins.submit(b"", after=[part], delay=0.01)
-        joins.submit(b"plain")
-        assert jobs_done_by_older_worker("joins") == 1
-        assert blocked.status().blocked
-        assert jobs_done_by_older_worker("parts") == 1
-        assert joins.work(lambda _: joins.current_job().dependencies()[0].result(0), idle=0) == 1
-        assert blocked.result(0) == b"part"
 
 
 def test_a_worker_of_0_17_0_runs_a_campaign_that_is_not_refused_afterwards(tmp_path):

@@ -17,7 +17,7 @@ class Nearest(Request):
         after_score, after_key: the last hit of the previous page, if `after_key` is not empty.
         keys_only: the reply's records are empty.
         waits: the sender repeats the request after a reply with `loading`.
-        large, follows_cursor: always true, because version 0.16.0 reads them.
+        large, follows_cursor: unused. They keep their positions.
         terms: the terms of a keyword search (search/analysis.py), or None. With a vector, the search is hybrid.
         keyword_weight: the share of the keywords in a hybrid score.
         weights: those of the previous page, if any (search/bm25.py).
