@@ -23,8 +23,9 @@ LAUNCHES = [
     f"{PMI} MPI_LOCALNRANKS=1 I_MPI_HYDRA_UUID={{job}} PBS_JOBID=7",
     f"{PMI} FLUX_JOB_ID={{job}} SLURM_JOB_ID=7 SLURM_PROCID={{rank}} SLURM_NTASKS=9",
     f"{PMI} FLUX_JOB_ID=f1 FLUX_JOB_ID_PATH=/{{job}}/f1",
-    f"{PMI} LSB_JOBID={{job}}",
-    f"{PMI} LSB_JOBID=7 LSB_JOBINDEX={{job}}",
+    f"{PMI} PBS_JOBID=7 PALS_APID={{job}}",
+    f"{PMI} SLURM_JOB_ID=7 SLURM_STEP_ID={{job}} SLURM_PROCID={{rank}} SLURM_NTASKS=2",
+    f"{TORCH} LSB_JOBID=7 LSB_JOBINDEX={{job}}",
     f"{TORCH} TORCHELASTIC_RUN_ID={{job}}",
     f"{TORCH} TORCHELASTIC_RUN_ID=reused MASTER_ADDR=n{{job}} MASTER_PORT=29500 {{first}}PBS_JOBID=7",
     f"{TORCH} TORCHELASTIC_RUN_ID=reused MASTER_ADDR=n MASTER_PORT={{job}}",
@@ -58,8 +59,8 @@ def environment(variables, **values):
     [
         (SLURM, Rank(1, 2, "7.0")),
         (f"{SLURM} RANK=1 WORLD_SIZE=2", Rank(1, 2, "7.0")),
-        (f"{SLURM} RANK=5 WORLD_SIZE=8 TORCHELASTIC_RUN_ID=x", Rank(5, 8, "7.x")),
-        (f"{SLURM} OMPI_COMM_WORLD_RANK=5 OMPI_COMM_WORLD_SIZE=8", Rank(5, 8, "7")),
+        (f"{SLURM} RANK=5 WORLD_SIZE=8 TORCHELASTIC_RUN_ID=x", Rank(5, 8, "7.x", may_span_jobs=True)),
+        (f"{SLURM} OMPI_COMM_WORLD_RANK=5 OMPI_COMM_WORLD_SIZE=8 PMIX_NAMESPACE=n", Rank(5, 8, "7.n")),
         (f"{SLURM} RANK=5 WORLD_SIZE=8", None),
         ("RANK=first WORLD_SIZE=8", None),
         ("RANK=0", None),
@@ -83,8 +84,7 @@ def test_the_ranks_of_a_job_share_an_id_that_no_other_job_has(variables):
             ids[job].add(rank_of(rank, 2, environ).job)
             if variables in LAUNCHES:
                 ids[job].add(rank_of(None, None, environ).job)
-            else:
-                assert rank_of(rank, 2, environ).may_span_jobs
+            assert rank_of(rank, 2, environ).may_span_jobs
         assert rank_of(rank, 2, environ | {"AGI_DHT_JOB": "mine"}) == Rank(rank, 2, "mine")
     assert len(ids[1]) == len(ids[2]) == 1
     assert ids[1] != ids[2]
@@ -94,7 +94,7 @@ def test_without_a_launcher_the_arguments_suffice():
     assert rank_of(2, 9, {"JOB_ID": "of another program"}) == Rank(2, 9)
 
 
-@pytest.mark.parametrize("variables", [PMI, TORCH])
+@pytest.mark.parametrize("variables", [PMI, TORCH, f"{PMI} PBS_JOBID=7", f"{PMI} SLURM_JOB_ID=7"])
 @pytest.mark.parametrize("given", [(None, None), (1, 2)])
 def test_a_launcher_without_an_id_is_refused_unless_its_rank_is_alone(variables, given):
     environ = environment(variables, rank=1)

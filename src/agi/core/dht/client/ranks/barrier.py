@@ -53,7 +53,9 @@ SEARCH_PARENTS = 64
 """The limits of the search for missing ranks after a timeout."""
 ADVISE_S = 10.0
 """How long a rank whose group may span jobs waits at its first step before it says so."""
-SPANNING_ADVICE = f"If some ranks are outside this job, set {JOB_VARIABLE} to the same value for all"
+ADVISED_RANKS = 4
+"""Only this many ranks and the last one say so, because a large job would fill its log."""
+SPANNING_ADVICE = f"If its ranks derive different job ids, set {JOB_VARIABLE} to one value for all"
 
 
 class Barrier:
@@ -118,6 +120,8 @@ class Barrier:
 
     def _advise(self) -> None:
         own = self._rank
+        if ADVISED_RANKS <= own.number < own.size - 1:
+            return
         _log.warning("rank %d is waiting at %r in job %r. %s", own.number, self._name, own.job, SPANNING_ADVICE)
 
     async def _step(self, value: bytes | None, report_s: float) -> Outcome:
