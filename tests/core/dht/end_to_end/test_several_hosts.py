@@ -74,8 +74,10 @@ async def test_three_hosts_form_a_cluster_that_survives_a_kill_and_an_address_ch
 async def test_a_cluster_forms_where_hosts_resolve_their_own_names_to_loopback(tmp_path, names_address) -> None:
     async with hosts(tmp_path, 2) as (one, two), AsyncExitStack() as stack:
         name_all(tmp_path, NAMES)
-        with pytest.raises(AssertionError, match=rf"resolves only to 127.0.1.1.*\({SUBNET}.1\), or localhost"):
-            await one.run(Path(sys.executable).with_name("agi-dht"), "serve", "--host", "dht-1")
+        for option in "--host=dht-1", "--peers=dht-1:7000":
+            with pytest.raises(AssertionError, match=rf"resolves only to 127.0.1.1.*\({SUBNET}.1\), or use localhost"):
+                await one.run(Path(sys.executable).with_name("agi-dht"), "serve", option)
+        (tmp_path / "dht-2.hosts").write_text(f"127.0.0.1 localhost dht-2\n{SUBNET}.1 dht-1\n")
         options = {host: ["--host", NAMES[host.name]] if names_address else [] for host in (one, two)}
         await asyncio.gather(
             serve(stack, tmp_path, one, *options[one], peers="dht-2:7000"),

@@ -41,20 +41,35 @@ async def listen_hosts(config: Config) -> list[str]:
     if config.listens_anywhere:
         return list(EVERYWHERE)
     if config.listens_towards_peers:
+        await _check_own_name_as_peer(config)
         return [LOOPBACK]
     try:
         found = await _look_up(Resolver(), host, HOST_TIMEOUT_S)
     except ConnectFailed as error:
         raise ConnectFailed(f"cannot listen: {error}; set dht.network.host to an address of this machine") from error
     if _is_own_name(host) and all(map(is_loopback, found)):
-        setting = config.typed("dht.network.host")
-        reachable = [address for _, address in system.interface_addresses() if not is_loopback(address)]
-        raise ConfigError(
-            f"{setting} is {host}, which resolves only to {found[0]} here, so no other host could connect. Give this "
-            f"machine's address ({' or '.join(reachable) or 'it has none that is known'}), or localhost to serve only "
-            "this machine"
-        )
+        raise _unreachable(config, f"{config.typed('dht.network.host')} is {host}", found[0])
     return found
+
+
+async def _check_own_name_as_peer(config: Config) -> None:
+    """Raises ConfigError if the node that all others list would form a cluster of its own, on loopback."""
+    if len(config.cluster.bootstrap_nodes) != 1 or config.cluster.expected_nodes == 1 or config.node.advertise:
+        return
+    host, port = parse_address(config.cluster.bootstrap_nodes[0])
+    if port == config.network.port and _is_own_name(host):
+        found = await _own_host_addresses(Resolver())
+        if found and all(map(is_loopback, found)):
+            raise _unreachable(config, f"the only peer is {host}", found[0])
+
+
+def _unreachable(config: Config, problem: str, loopback: str) -> ConfigError:
+    reachable = [address for _, address in system.interface_addresses() if not is_loopback(address)]
+    return ConfigError(
+        f"{problem}, which resolves only to {loopback} here, so no other host could connect. Set "
+        f"{config.typed('dht.network.host')} to this machine's address ({' or '.join(reachable) or 'none was found'}), "
+        "or use localhost to serve only this machine"
+    )
 
 
 def _is_own_name(host: str) -> bool:
