@@ -31,7 +31,7 @@ def non_finite_number_in(text: str) -> str:
     try:
         _DECODER.decode(text)
     except (json.JSONDecodeError, RecursionError):
-        pass
+        return ""
     except ValueError as error:
         return str(error)
     return ""
