@@ -237,7 +237,7 @@ async def test_redis_values_are_restored_and_the_restored_stores_rebalance(tmp_p
     async with nodes_on_disk(3, loopback=False) as target:
         with contextlib.closing(BackupDirectory(tmp_path / "backup").open()) as backup:
             with open_snapshot(backup, backup.choose(None)) as opened:
-                restoring = restore.ClusterRestore((await target.client())._core, opened.manifest.info.name)
+                restoring = restore.ClusterRestore((await target.client())._core, opened.info.name)
                 await restoring.begin()
                 for batch in restore.batches(opened.merge.records()):
                     await restoring.send(batch)

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import contextlib
 import os
+from collections.abc import Sequence
 from pathlib import Path
 
 from agi.core.dht import system
-from agi.core.dht.storage.host_lease import is_held_elsewhere
+from agi.core.dht.storage.host_lease import is_held_elsewhere, refuse_silent_holder, start_watching
 
 
 def in_use(directory: Path) -> bool:
@@ -16,6 +17,18 @@ def in_use(directory: Path) -> bool:
     with contextlib.suppress(OSError):
         return is_locked(directory) or is_held_elsewhere(directory)
     return False
+
+
+def used_directories(directories: Sequence[Path]) -> list[Path]:
+    """Returns some of the directories that are `in_use`, or none if none is. Their leases expire together. Raises
+    FolderUnusable if a silent host holds a lock."""
+    for directory in directories:
+        start_watching(directory)
+    for directory in directories:
+        if in_use(directory):
+            refuse_silent_holder(directory)
+            return [directory, *(other for other in directories if other != directory and is_locked(other))]
+    return []
 
 
 def is_locked(directory: Path) -> bool:

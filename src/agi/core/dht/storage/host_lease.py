@@ -7,7 +7,8 @@ another scope is watched instead. If it is renewed, the directory is in use. If 
 host has crashed or the directory is a copy. Times from different hosts are never compared.
 
 A host that is frozen for that long looks crashed too. So a holder trusts its lease for only VALID_S after it last found
-the file, and its successor waits that long after deleting the file.
+the file, and its successor waits that long after deleting the file. While a node cannot read its lease, it writes
+nothing, and its calls wait or fail over. They resume if no other host has taken over.
 """
 
 from __future__ import annotations
@@ -72,7 +73,7 @@ def _foreign_leases(directory: Path) -> set[_Seen]:
     return {seen for seen in _leases(directory) if seen.scope != system.lock_scope(directory)}
 
 
-@lru_cache(maxsize=64)
+@lru_cache(maxsize=4096)
 def _first_seen(lease: _Seen) -> float:
     """Remembered, because a start checks its directory several times and should wait only once."""
     return system.boottime()
@@ -90,6 +91,13 @@ def _watch(directory: Path) -> tuple[str, set[_Seen]]:
             break
         _pause(POLL_S)
     return "", leases
+
+
+def start_watching(directory: Path) -> None:
+    """Lets the time from now on count towards the expiry of the directory's leases."""
+    with contextlib.suppress(OSError):
+        for lease in _foreign_leases(directory):
+            _first_seen(lease)
 
 
 def is_held_elsewhere(directory: Path) -> bool:

@@ -62,7 +62,7 @@ def du(prefix: str, limit: int) -> None:
         totals.update(names=1, keys=usage.keys, bytes=usage.bytes)
         return usage
 
-    with connected() as client, ProgressBar("keys listed", None) as progress:
+    with connected(reads=True) as client, ProgressBar("keys listed", None) as progress:
         usages = usage_by_segment(partial(_scan_sizes, client, progress), prefix, progress.note)
         largest = heapq.nlargest(limit, map(counted, usages), key=lambda usage: usage.bytes)
 

@@ -83,7 +83,7 @@ def get(key: str, out: Path | None, fence: str | None) -> None:
     parsed_fence = _fence(fence)
     if fence is not None and _level_if_all():  # Consensus satisfies all other levels.
         options.warn_unused("--consistency", when="on a request that uses consensus, which waits for a majority")
-    with connected() as client:
+    with connected(reads=True) as client:
         if output.as_json() or (out is None and sys.stdout.isatty()):
             entry = client.get_entry(key, fence=parsed_fence)
         elif streams.download(client, key, out, parsed_fence):
@@ -497,7 +497,7 @@ def scan(
             encode_key(key)
     page_size = min(limit or SCAN_LIMIT_MAX, SCAN_LIMIT_MAX)
     span: dict[str, Any] = {"page_size": page_size, "start": start, "end": end, "reverse": reverse}
-    with connected() as client:
+    with connected(reads=True) as client:
         if keys_only:
             _print_keys(islice(client.iterate_keys(prefix, **span), limit), null)
         else:

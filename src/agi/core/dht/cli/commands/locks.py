@@ -160,7 +160,7 @@ def lock_status(name: str) -> None:
         agi-dht lock status nightly
     """
     lock_key(name)
-    with connected() as client:
+    with connected(reads=True) as client:
         status = client.lock_status(name)
     if status is None:
         output.note(f"not found: no lock {name!r}")
@@ -194,7 +194,7 @@ def lock_list(prefix: str) -> None:
         agi-dht lock list nightly: --json
     """
     locks = LOCK_PREFIX.decode()
-    with connected() as client:
+    with connected(reads=True) as client:
         entries = client.iterate_entries(locks + prefix, consistency=Consistency.QUORUM)
         records = ((entry, lock_record_or_none(entry.value)) for entry in entries)
         held = ((entry, record) for entry, record in records if record and record.holder)

@@ -29,7 +29,7 @@ def record(key: str) -> None:
     """
     from agi.core.dht.cognitive.record_types import record_of
 
-    with connected() as client:
+    with connected(reads=True) as client:
         value = client.get(key)
     if value is None:
         output.note(f"not found: {key!r}")

@@ -113,7 +113,7 @@ def search(
     changes = _object(fields, "--fields")
     near = None if vector is None else _numbers(files.blocking(vector).read())
     request = _Request(action, conditions, under, limit, after, like, near, update or "", changes, remove, keywords)
-    with connected() as client:
+    with connected(reads=True) as client:
         if not collection:
             _list(client)
         elif drop:

@@ -34,7 +34,7 @@ from agi.core.dht.protocol.wire.snapshots import SnapshotInfo
 from agi.core.dht.runtime.entry_point import FILE
 from agi.core.dht.runtime.working_directory import expand_home
 from agi.core.dht.security.revoked import REPEAT_REVOCATIONS
-from agi.core.dht.storage.directory_kinds import Purpose, check_directory, has_store
+from agi.core.dht.storage.directory_kinds import Purpose, check_directory, has_store, is_stopped_store
 from agi.core.dht.types import NOWHERE
 
 if TYPE_CHECKING:
@@ -280,21 +280,23 @@ def verify_backup(backup: Path, name: str | None, key_files: tuple[Path, ...]) -
     if latest.damaged and count is None:
         raise StorageCorrupt(f"{latest.damage}: pass --key-file to check whether the snapshot can still be restored")
     if latest.damaged:
-        raise StorageCorrupt(f"snapshot {latest.manifest.info.name} can still be restored, but {latest.damage}")
+        raise StorageCorrupt(f"snapshot {latest.info.name} can still be restored, but {latest.damage}")
     read = "pass --key-file to read its records" if count is None else f"read its {output.count_text(count, 'record')}"
     checked = output.count_text(len(names), "snapshot")
-    text = f"the files of {checked} are intact; the latest is {latest.manifest.info.name}; {read}"
+    text = f"the files of {checked} are intact; the latest is {latest.info.name}; {read}"
     output.result({"snapshots": names, "records": count}, text)
 
 
 @click.command()
-@_backup_argument
+@argument("backup", help="A backup, the --path of a stopped launch, or a closed local store.", type=FILE, metavar="DIR")
 @click.option("--into", help="Create this data directory, instead of restoring into a cluster.", **_DIRECTORY)
 @click.option("--snapshot", "name", metavar="NAME", help="The snapshot to restore. Default: the latest.")
 @_key_file_option
 @cluster_options()
 def restore(backup: Path, into: Path | None, name: str | None, key_files: tuple[Path, ...]) -> None:
     """Restore a backup into a new directory or cluster.
+
+    DIR may also be the --path of a launch that has stopped, or a local store that is closed. It is left unchanged.
 
     The target must be empty, so nothing is ever overwritten. A cluster may have any size, but no keys, deleted keys or
     roles, and all of its nodes must be up. It serves no data until the restore has finished; after an interruption, run
@@ -313,8 +315,9 @@ def restore(backup: Path, into: Path | None, name: str | None, key_files: tuple[
         agi-dht restore /backup/dht --into ./state
 
         agi-dht restore /backup/dht --connect new1:7000
+
+        agi-dht launch --path ./smaller -- agi-dht restore ./store
     """
-    from agi.core.dht.backup.reader import open_snapshot
     from agi.core.dht.backup.restore import check_target, restore_directory
 
     if into is not None:
@@ -322,36 +325,51 @@ def restore(backup: Path, into: Path | None, name: str | None, key_files: tuple[
             raise click.UsageError("use either --into or --connect")
         options.warn_unused("--timeout", "--identity", when="with --into")
         check_target(into)
-    check_directory(backup, Purpose.BACKUP)
-    with contextlib.closing(BackupDirectory(backup).open()) as directory:
-        manifest = directory.choose(name)
-        directory.check_files(manifest, set())
-        with open_snapshot(directory, manifest) as opened, ProgressBar("restored", None) as progress:
-            opened.unlock(key_files)
+    with _open_source(backup, name) as opened, ProgressBar("restored", None) as progress:
+        opened.unlock(key_files)
 
-            def show(count: int) -> None:
-                progress.advance(max(0, count - progress.done))
+        def show(count: int) -> None:
+            progress.advance(max(0, count - progress.done))
 
-            if into is None:
-                if not opened.encrypted:
-                    options.warn_unused("--key-file", when="here: a cluster encrypts with its own storage.key_file")
-                opened.leave_out_damaged()  # Records that were sent could not be taken back.
-                _restore_cluster(opened, show)
-            else:
-                restore_directory(opened, into, next(iter(key_files), None), show)
+        if into is None:
+            if not opened.encrypted:
+                options.warn_unused("--key-file", when="here: a cluster encrypts with its own storage.key_file")
+            opened.leave_out_damaged()  # Records that were sent could not be taken back.
+            _restore_cluster(opened, show)
+        else:
+            restore_directory(opened, into, next(iter(key_files), None), show)
     for node, reason in opened.damaged.items():
         output.note(f"the restore is complete without the damaged data of {node}: {reason}")
     if any(member.address != NOWHERE for member in opened.topology.members):  # Local mode has no users.
         output.note(REPEAT_REVOCATIONS)
-    info = manifest.info
+    info = opened.info
     count = opened.merge.count
     text = f"restored snapshot {info.name} of {output.time_text(info.taken_ms)}: {output.count_text(count, 'record')}"
     output.result({"name": info.name, "taken_ms": info.taken_ms, "records": count}, text)
 
 
-def _restore_cluster(opened: OpenSnapshot, show: Callable[[int], None]) -> None:
-    from agi.core.dht.backup.restore import roles_of
+@contextlib.contextmanager
+def _open_source(path: Path, name: str | None) -> Iterator[OpenSnapshot]:
+    from agi.core.dht.backup.reader import open_snapshot
+    from agi.core.dht.backup.stopped import StoppedStore
 
+    if is_stopped_store(path):
+        if name is not None:
+            raise click.UsageError(f"--snapshot applies only to a backup, but {path} is a store")
+        stopped = StoppedStore(path)
+        stopped.check_stopped()
+        with stopped.open() as opened:
+            yield opened
+        return
+    check_directory(path, Purpose.BACKUP)
+    with contextlib.closing(BackupDirectory(path).open()) as directory:
+        manifest = directory.choose(name)
+        directory.check_files(manifest, set())
+        with open_snapshot(directory, manifest) as opened:
+            yield opened
+
+
+def _restore_cluster(opened: OpenSnapshot, show: Callable[[int], None]) -> None:
     directory = directory_of(connection_options()[0])
     # Checked first, because connecting would create a store.
     if opened.encrypted and directory is not None and not has_store(directory):
@@ -365,12 +383,12 @@ def _restore_cluster(opened: OpenSnapshot, show: Callable[[int], None]) -> None:
                 f"the snapshot is encrypted, but {', '.join(plain)} would store it as plaintext: set "
                 "storage.key_file there, or use --into"
             )
-        target = ClusterRestore(core, opened.manifest.info.name)
+        target = ClusterRestore(core, opened.info.name)
         try:
             if run(target.begin()):
                 for batch in batches(opened.merge.records()):
                     run(target.send(batch))
                     show(opened.merge.count)
-            run(target.finish(roles_of(opened)))
+            run(target.finish(opened.roles()))
         finally:
             run(target.close())

@@ -9,7 +9,9 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
+import os
 import random
+from collections.abc import Callable
 from pathlib import Path
 
 from agi.core.dht.config import Config, load_config
@@ -19,12 +21,15 @@ from agi.core.dht.observability.logs import library_logging
 from agi.core.dht.replica.identity import Ledger, stored_settings
 from agi.core.dht.ring import token_bytes
 from agi.core.dht.runtime.clock import SystemClock
+from agi.core.dht.runtime.native_threads import NativeExecutor
 from agi.core.dht.runtime.tasks import cancel_all
-from agi.core.dht.storage.base import STORE_TIMEOUT_S
-from agi.core.dht.storage.directory_kinds import Purpose, check_directory
+from agi.core.dht.runtime.working_directory import expand_home
+from agi.core.dht.storage.base import STORE_TIMEOUT_S, RecordStore
+from agi.core.dht.storage.directory_kinds import Purpose, check_directory, is_launch
 from agi.core.dht.storage.rocksdb.snapshot import SnapshotStore
 from agi.core.dht.transport.memory import MemoryNetwork, MemoryTransport
 
+KEY_FILE_VARIABLE = "DHT_STORAGE_KEY_FILE"
 _TIMER_TASK = "tick"
 """The only background task that reads need. The others maintain replicas and reclaim space."""
 
@@ -34,15 +39,15 @@ class DirectoryReader:
 
     Attributes:
         wire: the transport on which `address` reaches it.
-        store: the snapshot, once `open` has returned.
+        stored: returns a key's record to any thread, if the store supports that.
     """
 
     address = "unix:reader"
-    store: SnapshotStore
 
     def __init__(self) -> None:
         # Neither end can fail alone, so the links never time out.
         self.wire = MemoryTransport(MemoryNetwork(), "localhost", idle_timeout_s=math.inf)
+        self.stored: Callable[[bytes], bytes | None] | None = None
         self._cleanup = contextlib.AsyncExitStack()
 
     async def open(self, directory: str) -> None:
@@ -50,7 +55,8 @@ class DirectoryReader:
         check_directory(directory, Purpose.READ_ONLY)
         async with contextlib.AsyncExitStack() as cleanup:
             cleanup.enter_context(library_logging())
-            node = await self._load(directory, cleanup)
+            load = self._load_launch if is_launch(directory) else self._load
+            node = await load(directory, cleanup)
             node.chores.enabled = False
             await node.start()
             cleanup.push_async_callback(node.stop)
@@ -65,17 +71,15 @@ class DirectoryReader:
         algorithm = defaults.ring.hash_algorithm
 
         while True:  # The store needs the hash algorithm, which is itself stored there.
-            self.store = store = SnapshotStore(Path(directory), token_bytes(algorithm), cache_mb)
+            store = SnapshotStore(Path(directory), token_bytes(algorithm), cache_mb)
             await store.open()
             cleanup.push_async_callback(store.close)
+            self.stored = store.stored
 
             ledger = Ledger(store)
             topology = await ledger.topology.load()
-            if snapshot := await ledger.restored_snapshot_name():  # It forms its cluster in memory.
-                node_id = await ledger.owner() or "restored"
-                # The disk id decides which cluster that is, and it must be the same for every reader.
-                await ledger.open(node_id, defaults, random.Random(snapshot))
-                return self._node(defaults, node_id, "127.0.0.1:1")
+            if await ledger.restored_snapshot_name():
+                return await self._restored_node(store, defaults)
 
             if topology is None:
                 await ledger.check_copy(defaults)
@@ -91,14 +95,39 @@ class DirectoryReader:
                 "cannot be read alone: start its nodes with `agi-dht serve`, and connect to them"
             )
         config = load_config(None, {}, stored_settings(topology))
-        return self._node(config, await ledger.owner(), topology.members[0].address)
+        return self._node(store, config, await ledger.owner(), topology.members[0].address)
 
-    def _node(self, config: Config, node_id: str, address: str) -> ClusterNode:
+    async def _load_launch(self, directory: str, cleanup: contextlib.AsyncExitStack) -> ClusterNode:
+        """Serves a stopped launch as if it had been restored into one directory."""
+        from agi.core.dht.backup.merged_store import MergedStore  # Most readers need neither.
+        from agi.core.dht.backup.stopped import StoppedStore
+
+        stopped = StoppedStore(Path(directory))
+        await asyncio.get_running_loop().run_in_executor(NativeExecutor(), stopped.check_stopped)
+        snapshot = cleanup.enter_context(stopped.open())
+        key_files = [expand_home(name) for name in [os.environ.get(KEY_FILE_VARIABLE)] if name and snapshot.encrypted]
+        snapshot.unlock(key_files, f"set {KEY_FILE_VARIABLE} to its file")
+
+        store = MergedStore(snapshot, stopped.explaining_errors)
+        await store.open()
+        cleanup.push_async_callback(store.close)
+        await Ledger(store).mark_restored(snapshot.info, snapshot.roles())
+        return await self._restored_node(store, load_config(None, {}, {}))
+
+    async def _restored_node(self, store: RecordStore, config: Config) -> ClusterNode:
+        """Returns a node that forms its cluster in memory."""
+        ledger = Ledger(store)
+        node_id = await ledger.owner() or "restored"
+        # The disk id decides which cluster that is, and it must be the same for every reader.
+        await ledger.open(node_id, config, random.Random(await ledger.restored_snapshot_name()))
+        return self._node(store, config, node_id, "127.0.0.1:1")
+
+    def _node(self, store: RecordStore, config: Config, node_id: str, address: str) -> ClusterNode:
         return ClusterNode(
             config,
             node_id=node_id,
             address=address,
-            store=self.store,
+            store=store,
             wire=self.wire,
             listen=[self.address],
             clock=SystemClock(),
