@@ -65,7 +65,8 @@ with SyncDHTClient.open() as client:
 
 
 def sbatch(site: Site, check: Checks) -> None:
-    """The README's `sbatch` line works under a real Slurm, and a second job finds the data of the first."""
+    """The README's `sbatch` line works under a real Slurm, and a second job finds the data of the first. On the
+    second day, the results are read on a login node, resumed on two hosts, and archived."""
     for guest in site.files, *site.hosts:
         guest.run("/opt/site/slurm", "root")
     home = _new_directory("/nfs")
@@ -73,9 +74,20 @@ def sbatch(site: Site, check: Checks) -> None:
     login.run(f"mkdir {home}; echo {shlex.quote(TRAIN)} >{home}/train.py")
     line = _readme_line("sbatch")
     with_path = line.replace("launch", "launch --path store")
+
+    def type_in(command: str) -> str:
+        return login.start(f"export HOME={home} SBATCH_WAIT=1; cd; {command}").wait()
+
     for command, run in (line, 1), (with_path, 1), (with_path, 2):
-        output = login.start(f"export HOME={home} SBATCH_WAIT=1; cd; {command}; cat slurm-*; rm slurm-*").wait()
+        output = type_in(f"{command}; cat slurm-*; rm slurm-*")
         check(output.count(f"gathered dht-1,dht-2,dht-3 in run {run}") == 3, command, output)
+
+    output = type_in("agi-dht get dht-3 --connect ./store")
+    check(output == "2", "a login node reads the stopped launch:", output)
+    output = type_in(f"{with_path.replace('-N3', '-N2')}; cat slurm-*")
+    check("3 nodes serve" in output and output.count("in run 3") == 2, "on two hosts:", output)
+    output = type_in("agi-dht restore ./store --into ./archive && agi-dht get dht-1 --connect ./archive")
+    check(output.endswith("\n3"), "archived:", output)
 
 
 OPEN_AUTHORITY = """
@@ -121,7 +133,8 @@ def same_name(site: Site, check: Checks) -> None:
     cases = [
         ("/nfs", "--name lab", ".cache/agi-dht/named/lab.lock"),
         ("/v3", "--name lab", ".cache/agi-dht/named/lab.lock"),
-        ("/nolock", "--path store", "store/.launch.lock"),
+        ("/nolock", "--name lab", ".cache/agi-dht/named/lab.lock"),
+        ("/local_lock", "--path store", "store/.launch.lock"),
         ("/nfs", "--path store", "store/.launch.lock"),
     ]
     for place, option, lock in cases:

@@ -10,7 +10,7 @@ from unittest import mock
 
 import pytest
 
-from agi.core.dht.errors import ConfigError, FolderMismatch, IdentityRefused, NotReady
+from agi.core.dht.errors import ConfigError, IdentityRefused, NotReady
 from agi.core.dht.launch import discovery, stored
 from agi.core.dht.launch.discovery import LaunchClaim, Notice
 from agi.core.dht.launch.messages import MemberPlace
@@ -102,23 +102,6 @@ def test_a_name_leaves_the_home_directory_private(tmp_path: Path, monkeypatch: p
         assert shared_home().stat().st_mode & 0o777 == 0o700
 
 
-@pytest.mark.parametrize(
-    ("members", "factor", "works"),
-    [(1, 3, [1]), (2, 3, [2, 3, 4, 5]), (3, 3, [2, 3, 4, 5]), (5, 3, [4, 5]), (5, 1, [5])],
-)
-def test_node_count_that_cannot_serve_the_stored_data_is_reported(members: int, factor: int, works: list[int]) -> None:
-    nodes = [Member(f"dht-{rank}", f"disk {rank}", f"n{rank}:1") for rank in range(members)]
-    found = mock.Mock(return_value=("lab", Topology.first("lab", factor, 8, "xxh3", nodes)))
-    with mock.patch.multiple(stored, launched_nodes=lambda _: [Path("dht-0")], stored_cluster=found):
-        cluster = stored.StoredCluster("data")
-    for count in range(1, 6):
-        if count in works:
-            assert (f"runs without dht-{count}" in cluster.check_node_count(count)) == (count < members)
-        else:
-            with pytest.raises(FolderMismatch, match=rf"data of {members} nodes?, but this launch starts {count}"):
-                cluster.check_node_count(count)
-
-
 @pytest.mark.real_time
 @pytest.mark.parametrize(("name", "data"), [("lab", ""), (None, ".")])
 def test_a_cluster_is_gone_only_once_nothing_listens(
@@ -144,7 +127,8 @@ def test_a_cluster_is_gone_only_once_nothing_listens(
         ("aabbcc", "xxyyzz", False),
         ("aaabbb", "xxxyyy", False),
         ("aabbcc", "uvwxyz", False),
-        ("aabbcc", "xxxxxx", False),
+        ("aabbcc", "xxxxxx", True),
+        ("aaaaaa", "xxxxxx", False),
     ],
 )
 def test_hosts_that_may_get_two_replicas_of_a_key_are_reported(first: str, now: str, warns: bool) -> None:

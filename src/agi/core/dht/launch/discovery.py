@@ -11,7 +11,7 @@ import re
 import socket
 import sys
 import time
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Self
 
@@ -22,19 +22,21 @@ from agi.core.dht.client import SyncDHTClient
 from agi.core.dht.errors import (
     ConfigError,
     DHTError,
+    FolderUnusable,
     HelloRefused,
     IdentityRefused,
     InvalidAddress,
     NotReady,
     ProtocolMismatch,
 )
+from agi.core.dht.launch.signals import shielding_children
 from agi.core.dht.local_mode.lock_files import starting
 from agi.core.dht.runtime.decoders import json_decoder
 from agi.core.dht.security.files import write_file
 from agi.core.dht.security.identity import identity_of
 from agi.core.dht.security.job_certificates import identity_for, make_shared_home, set_plaintext_nodes
-from agi.core.dht.storage.files import make_data_directory, refresh_directory
-from agi.core.dht.storage.host_lease import dead_host_advice
+from agi.core.dht.storage.files import make_data_directory, refresh_directory, share
+from agi.core.dht.storage.host_lease import HostLease, dead_host_advice
 from agi.core.dht.types import parse_address
 
 PROBE_TIMEOUT_S = 3.0
@@ -99,8 +101,7 @@ class LaunchClaim:
         with contextlib.ExitStack() as self._lock:
             if name is not None:
                 file = _discovery_file(name)
-                if not self._lock.enter_context(starting(str(file.parent), wait_s, f"{file.stem}.lock")):
-                    raise _not_formed(f"named {name}", wait_s, file.with_suffix(".lock"))
+                self._lock.enter_context(_forming(f"named {name}", file.with_suffix(".lock"), wait_s))
                 if (notice := _read(file)) is not None:
                     if _is_running(notice, file, wait_s):
                         self.found = notice
@@ -111,8 +112,7 @@ class LaunchClaim:
                 with contextlib.suppress(OSError):  # The nodes report an unusable directory.
                     if was_open := make_data_directory(Path(data)):
                         sys.stderr.write(f"{was_open}\n")
-                    if not self._lock.enter_context(starting(data, wait_s, DATA_LOCK)):
-                        raise _not_formed(f"on {data}", wait_s, Path(data, DATA_LOCK))
+                    self._lock.enter_context(_forming(f"on {data}", Path(data, DATA_LOCK), wait_s))
             holder = _notice_in_data_directory(data) if data else None
             if holder is not None and _is_running(holder, self._files[0], wait_s):
                 raise ConfigError(
@@ -169,10 +169,31 @@ class LaunchClaim:
                     file.unlink()
 
 
-def _not_formed(which: str, wait_s: float, lock: Path) -> ConfigError:
-    return ConfigError(
-        f"another launch {which} has not formed its cluster within {wait_s:g} s. {dead_host_advice(lock)}"
-    )
+@contextlib.contextmanager
+def _forming(which: str, lock: Path, wait_s: float) -> Iterator[None]:
+    """Keeps other launches waiting while this one forms its cluster. Where file locks bind only one host, a lease keeps
+    out the others. Raises ConfigError, OSError."""
+    until = time.monotonic() + wait_s
+    problem = f"another launch {which} has not formed its cluster within {wait_s:g} s"
+    with starting(str(lock.parent), wait_s, lock.name) as is_locked:
+        if not is_locked:
+            raise ConfigError(f"{problem}. {dead_host_advice(lock)}")
+        leases = lock.with_suffix(".leases")
+        leases.mkdir(exist_ok=True)
+        share(lock.parent, leases)
+        lease = None
+        while lease is None:
+            try:
+                with shielding_children():  # The lease's thread must take none of the launch's signals.
+                    lease = HostLease(leases)
+            except FolderUnusable:
+                if time.monotonic() >= until:
+                    raise ConfigError(problem) from None
+        try:
+            lease.delete_earlier()
+            yield
+        finally:
+            lease.release()
 
 
 def _discovery_file(name: str) -> Path:

@@ -47,6 +47,7 @@ class LaunchCommand(msgspec.Struct):
         seat: the node's index and host, or None if they come from Slurm's environment variables.
         lock_wait_ms: how long a node waits for a node of an earlier job to release its data directory.
         nodes: how many nodes the receiver starts, in `seat` and the seats that follow it.
+        groups: instead, the ranks of the nodes that each host starts.
         first_rank: without `seat`, the index of the node that the first task of this `srun` starts.
     """
 
@@ -63,12 +64,19 @@ class LaunchCommand(msgspec.Struct):
     lock_wait_ms: int = 0
     nodes: int = 1
     first_rank: int = 0
+    groups: dict[str, list[int]] = {}
 
 
 def node_id(rank: int) -> str:
     """Returns the id of the launched node with this index (rank). The id does not depend on the host, so a later job on
     other hosts finds each node's data."""
     return f"{LAUNCHED_NODE_PREFIX}{rank}"
+
+
+def rank_of(name: str) -> int | None:
+    """The inverse of `node_id`. Returns None for a node that `launch` has not started."""
+    number = name.removeprefix(LAUNCHED_NODE_PREFIX)
+    return int(number) if number != name and number.isdecimal() else None
 
 
 class MemberPlace(msgspec.Struct, tag="place"):
@@ -78,12 +86,16 @@ class MemberPlace(msgspec.Struct, tag="place"):
     Attributes:
         host: the host's name in the launch's list.
         machine: identifies the host, whichever of its names the list has.
+        visible: the ranks of the nodes whose data directories the host can see.
+        nodes_max: how many nodes fit in the job's memory on the host.
     """
 
     rank: int
     host: str
     address: str
     machine: str = ""
+    visible: list[int] = []
+    nodes_max: int = 0
 
     @property
     def node_id(self) -> str:

@@ -26,6 +26,7 @@ from agi.core.dht import system
 from agi.core.dht.config import is_loopback
 from agi.core.dht.errors import ConfigError, DHTError, NotReady
 from agi.core.dht.launch import slurm
+from agi.core.dht.launch.assignment import Groups
 from agi.core.dht.launch.hosts import LaunchPlan
 from agi.core.dht.launch.messages import TERMINATED, LaunchCommand, MemberPlace, Members, NodeFailed, node_id
 from agi.core.dht.launch.signals import shielding_children
@@ -63,6 +64,13 @@ class ListedTwice(Exception):
         self.aliases = aliases
 
 
+class Regroup(Exception):
+    """The stored cluster needs other nodes on the hosts than the plan has. No node has started."""
+
+    def __init__(self, groups: Groups) -> None:
+        self.groups = groups
+
+
 class LaunchedNodes:
     """The running nodes of one `agi-dht launch`. The constructor starts a supervisor process for each node.
 
@@ -83,8 +91,7 @@ class LaunchedNodes:
         self._is_open = order.is_open
         stored = self._stored = StoredCluster(order.path)
         self.cluster = cluster_name(order, stored.name, places.job)
-        if warning := stored.check_node_count(places.count):
-            sys.stderr.write(f"{warning}\n")
+        self._is_regrouped = bool(order.groups)
         self._identity = f"{order.certs}/{IDENTITY}" if order.certs else None
         self._directory = JobDirectory(Path(order.certs)) if order.private else None
         if order.certs and not order.private:
@@ -122,14 +129,13 @@ class LaunchedNodes:
         return ",".join(address for _, _, address in sorted(turns)[:CONNECT_MAX])
 
     async def form(self, timeout_s: float) -> None:
-        """Waits until all nodes are ready. Raises NotReady, ListedTwice, or DHTError if a node exits."""
+        """Waits until all nodes are ready. Raises NotReady, ListedTwice, Regroup, or DHTError if a node exits."""
         deadline = time.monotonic() + timeout_s
         async with self._listening() as messages:
             self.members = await self._gather(messages, timeout_s)
             self._check_machines()
             self._check_addresses()
-            if warning := self._stored.check_hosts(self.members):
-                sys.stderr.write(f"{warning}\n")
+            self._check_stored_nodes()
             certificates = self._certificates()
             zones = self._stored.zones(self.members, self._places.zones)
             racks = self._stored.racks(self.members)
@@ -165,7 +171,8 @@ class LaunchedNodes:
         except TimeoutError:
             there = f"{len(found)} of {self._places.count} nodes were started {self._places.where}"
             seats = [command.seat for command in self._places.orders if command.seat is not None]
-            silent = ", ".join(dict.fromkeys(seat.host for seat in seats if seat.rank not in found))
+            heard = {place.host for place in found.values()}
+            silent = ", ".join(dict.fromkeys(seat.host for seat in seats if seat.host not in heard))
             raise NotReady(f"after {timeout_s:g} s, {there}{silent and f'; no response from {silent}'}") from None
         return [found[rank] for rank in sorted(found)]
 
@@ -284,6 +291,15 @@ class LaunchedNodes:
         firsts = {each.host: names.setdefault(each.machine or each.host, each.host) for each in self.members}
         if aliases := {host: first for host, first in firsts.items() if host != first}:
             raise ListedTwice(aliases)
+
+    def _check_stored_nodes(self) -> None:
+        """Raises Regroup, FolderMismatch. Only the members can tell which directories their hosts see."""
+        stored = self._stored
+        if not self._is_regrouped and (groups := stored.regrouped(self.members)):
+            raise Regroup(groups)
+        for warning in stored.check_members([each.rank for each in self.members]), stored.check_hosts(self.members):
+            if warning:
+                sys.stderr.write(f"{warning}\n")
 
     def _check_addresses(self) -> None:
         """Raises ConfigError if a host in a multi-host launch found only a loopback address."""

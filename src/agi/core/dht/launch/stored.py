@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from functools import partial
 from operator import attrgetter
 from pathlib import Path
@@ -12,16 +12,18 @@ import xxhash
 
 from agi.core.dht.config import pairs_of
 from agi.core.dht.errors import ConfigError, FolderMismatch, StorageError
-from agi.core.dht.launch.messages import LaunchCommand, MemberPlace, node_id
+from agi.core.dht.launch.assignment import Groups, assign, shares_a_host
+from agi.core.dht.launch.messages import LaunchCommand, MemberPlace, rank_of
 from agi.core.dht.launch.placement import grown
 from agi.core.dht.replica.identity import stored_cluster
 from agi.core.dht.ring.topology import JOINING, Topology
 from agi.core.dht.ring.transition import majority
 from agi.core.dht.security.authority import certified_cluster
-from agi.core.dht.storage.directory_kinds import LAUNCHED_NODE_PREFIX, launched_nodes
+from agi.core.dht.storage.directory_kinds import launched_nodes
 
-DIRECTORIES_TO_READ = 3
-"""How many nodes' directories are read. One is not enough, because its node may have missed a membership change."""
+
+class NeedsNewStore(FolderMismatch):
+    """The stored cluster cannot run on these hosts, but a copy of its data can."""
 
 
 class StoredCluster:
@@ -34,17 +36,22 @@ class StoredCluster:
     def __init__(self, path: str) -> None:
         self._path = path
         self.name = ""
-        topologies: list[Topology] = []
-        for directory in launched_nodes(Path(path)) if path else ():
-            from agi.core.dht.storage.rocksdb.meta import read_meta  # A launch without data needs no RocksDB.
-
-            with contextlib.suppress(StorageError):  # The directory's own node reports the error.
-                name, topology = stored_cluster(partial(read_meta, directory))
-                self.name = self.name or name
-                topologies += [topology] if topology is not None else []
-            if len(topologies) == DIRECTORIES_TO_READ:
+        self._topology: Topology | None = None
+        unread = {each.name: each for each in launched_nodes(Path(path))} if path else {}
+        while unread:
+            # Any directory may be outdated, but the voters of its topology have the next one.
+            wanted = unread if self._topology is None else [name for name in self._topology.voters if name in unread]
+            if not wanted:
                 break
-        self._topology = max(topologies, key=attrgetter("order"), default=None)
+            self._read(unread.pop(next(iter(wanted))))
+
+    def _read(self, directory: Path) -> None:
+        from agi.core.dht.storage.rocksdb.meta import read_meta  # A launch without data needs no RocksDB.
+
+        with contextlib.suppress(StorageError):  # The directory's own node reports the error.
+            name, topology = stored_cluster(partial(read_meta, directory))
+            self.name = self.name or name
+            self._topology = max(filter(None, [self._topology, topology]), key=attrgetter("order"), default=None)
 
     @property
     def node_count(self) -> int:
@@ -65,46 +72,56 @@ class StoredCluster:
         racks = {each.node_id: "" if each.has_host_label else each.rack for each in self._topology.members}
         return grown(racks, {each.node_id: each.host for each in places}, self._topology.factor, prefers_new=True)
 
-    def check_node_count(self, count: int) -> str:
-        """Raises FolderMismatch if `count` nodes cannot serve all of the data. Returns a warning if they can, but are
-        fewer than the cluster's members, and otherwise ""."""
+    def regrouped(self, places: Sequence[MemberPlace]) -> Groups | None:
+        """Returns which nodes each host must run instead of those in `places`, or None if these suit the stored
+        cluster. Raises NeedsNewStore."""
+        if self._topology is None:
+            return None
+        planned = _groups_of(places)
+        if len(self._topology.members) == 1 and len(places) > 1:
+            raise NeedsNewStore(f"{self._path} has the data of 1 node, but this launch starts {len(places)}")
+        groups = assign(self._topology, planned, {each.host: each.visible for each in places})
+        self.check_members([rank for ranks in groups.values() for rank in ranks])
+        for place in places:
+            if len(groups[place.host]) > max(place.nodes_max, len(planned[place.host])):
+                raise NeedsNewStore(
+                    f"{self._path} has the data of {len(self._topology.members)} nodes, of which {place.host} would "
+                    f"have to run {len(groups[place.host])}, but the job's memory there suffices for {place.nodes_max}"
+                )
+        return None if groups == planned else groups
+
+    def check_members(self, ranks: Collection[int]) -> str:
+        """Raises FolderMismatch if these nodes cannot serve all of the data. Returns a warning if they can, but lack a
+        member, and otherwise ""."""
         if self._topology is None:
             return ""
         members = {each.node_id for each in self._topology.members if each.state != JOINING}
-        launched = {name for name in members if name.removeprefix(LAUNCHED_NODE_PREFIX).isdigit()}
-        missing = launched - {node_id(rank) for rank in range(count)}
-        needed = 1 + max((int(name.removeprefix(LAUNCHED_NODE_PREFIX)) for name in launched), default=0)
-        found = f"{self._path} has the data of {_nodes(needed)}, but this launch starts {count}"
+        missing = sorted(name for name in members if rank_of(name) not in (None, *ranks))
+        found = f"no host of this launch can see the data of {', '.join(missing)} in {self._path}"
         replicas = self._topology.replica_count
-        if len(missing) > replicas - majority(replicas) or (len(members) == 1 and count > 1):
-            raise FolderMismatch(
-                f"{found}: start {_nodes(needed)} (hosts times --per-host). To change the number, run `agi-dht "
-                "snapshot --to BACKUP` in such a launch, and then `agi-dht launch --path NEW -- agi-dht restore "
-                "BACKUP`"
-            )
-        return f"{found}, so the cluster runs without {', '.join(sorted(missing))}" if missing else ""
+        if len(missing) > replicas - majority(replicas):
+            raise FolderMismatch(f"{found}, and the other nodes lack a quorum: launch on the hosts that have that data")
+        return f"{found}, so the cluster runs without {', '.join(missing)}" if missing else ""
 
     def check_hosts(self, places: Sequence[MemberPlace]) -> str:
-        """Checks how this launch spreads the stored cluster's nodes over hosts. Returns a warning if two replicas of a
-        key may share a host, and otherwise "". A launch on a single host gets no warning. Replicas are placed by rack,
-        and a node's rack is the host on which it first joined."""
-        if self._topology is None:
+        """Returns a warning if two replicas of a key share a host although they did not before, and otherwise ""."""
+        topology = self._topology
+        if topology is None or not shares_a_host(topology, _groups_of(places)):
             return ""
-        racks = {each.node_id: each.rack for each in self._topology.members}
-        hosts = {each.node_id: each.host for each in places if each.node_id in racks}
-        pairs = {(host, racks[name]) for name, host in hosts.items()}
-        host_count = len({*hosts.values()})
-        rack_count = len({racks[name] for name in hosts})
-        replicas = self._topology.replica_count
-        if host_count in (1, len(hosts)) or replicas == 1:
-            return ""
-        if len(pairs) == host_count and rack_count >= min(host_count, replicas):  # Each host is within one rack.
+        hosts = len({each.host for each in places})
+        if len({each.rack for each in topology.members}) <= hosts < topology.replica_count:
             return ""
         return (
-            f"the nodes of {self._path} were grouped differently on the hosts of its first launch, so one host may "
-            "store several replicas of a key, and its failure may make that key unavailable. Use the first launch's "
-            "--per-host, or restore a snapshot into a new --path"
+            f"the {len(topology.members)} nodes of {self._path} run on {hosts} of this launch's hosts, so one host "
+            "stores several replicas of a key, and its failure may make that key unavailable"
         )
+
+
+def _groups_of(places: Sequence[MemberPlace]) -> Groups:
+    groups: Groups = {}
+    for place in places:
+        groups.setdefault(place.host, []).append(place.rank)
+    return groups
 
 
 def cluster_name(command: LaunchCommand, stored: str, job: str) -> str:
@@ -125,7 +142,3 @@ def cluster_name(command: LaunchCommand, stored: str, job: str) -> str:
     # The launcher may not see the nodes' directories, so the same path must always give the same name.
     kept = command.path or certs
     return next(iter(given.values()), f"files-{xxhash.xxh3_64_hexdigest(kept.encode())}" if kept else job)
-
-
-def _nodes(count: int) -> str:
-    return "1 node" if count == 1 else f"{count} nodes"

@@ -36,9 +36,13 @@ def keep_running(
     code = _supervise(command, more, environ)
     if outlive is not None and not _stdin_ends(0):
         outlive(code)
-        while not _stdin_ends(POLL_S):
-            pass
+        await_stdin_end()
     return code
+
+
+def await_stdin_end() -> None:
+    while not _stdin_ends(POLL_S):
+        pass
 
 
 def _stdin_ends(within_s: float) -> bool:
