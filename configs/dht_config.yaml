@@ -147,16 +147,21 @@ dht:
   # Values that clients on this node's host read directly from shared memory (docs/hpc.md).
   shared:
     # The prefixes of write-once keys, such as plan:. Clients on this host keep reading a value until it expires, even
-    # if its key is changed or deleted. Empty: shared memory is disabled. (list of prefixes; comma-separated outside
+    # if its key is changed or deleted. Empty: shared memory is disabled. Prefer the client's once=, which is faster,
+    # and give a prefix to only one of the two. Clients fall back to the cluster within half a second after the node
+    # crashes, hangs or detects that it has lost its quorum. agi-dht status shows whether the table is in use. systemd
+    # deletes it when you log out, unless logind.conf has RemoveIPC=no. A killed node leaves it behind until it
+    # restarts, and rm /dev/shm/agi-dht-* removes all tables on a host. (list of prefixes; comma-separated outside
     # YAML)
     prefixes: []
 
     # The shared memory that the node reserves in /dev/shm. New values evict the oldest. If there is not enough space,
-    # the node logs a warning and runs without it. (integer, 1 to 1048576) [MiB]
+    # the node logs a warning and runs without it. Containers often have only 64 MiB there, and the table counts
+    # towards the memory limit of the container or job. (integer, 1 to 1048576) [MiB]
     size_mb: 64
 
-    # The users of this host whose clients may read the shared memory. They can read all values in it. (owner or group
-    # or all)
+    # The users of this host whose clients may read the shared memory. They can read all values in it. A client in a
+    # container with its own time namespace cannot use it. (owner or group or all)
     readers: owner
 
   # Addresses, timeouts and connections.
@@ -187,7 +192,13 @@ dht:
     connection_pool_size: 2
 
     # The transport for large messages between hosts. ucx uses the site's libucp, and thus RDMA if the network
-    # supports it. If either side lacks it, they fall back to TCP like all other messages (docs/hpc.md). (tcp or ucx)
+    # supports it. If either side lacks it, they fall back to TCP like all other messages. It requires --insecure
+    # (docs/hpc.md). Clients outside a launch set AGI_DHT_INSECURE=1, and AGI_DHT_TRANSPORT=ucx or transport="ucx".
+    # UCX_NET_DEVICES=mlx5_0:1 selects the network, and RoCE also needs UCX_IB_GID_INDEX. Without RDMA, UCX is slower
+    # than sockets: Debian's libucx0 has the drivers, but libucx-cu12 1.22 from PyPI does not. The systemd unit needs
+    # PrivateDevices=no and LimitMEMLOCK=infinity. If UCX fails to deliver a message within 10 s, the link is closed
+    # and its calls are retried or fail. New links to that process use TCP for a minute, or permanently if UCX has
+    # never reached it. (tcp or ucx)
     transport: tcp
 
     # The minimum size of a message, to or from this node, that is sent over ucx. (integer, 1 to 17825792) [bytes]
@@ -218,6 +229,12 @@ dht:
     # Whether processes of the node's user on its host may connect over TCP without a certificate. It has no effect
     # with certs, or on a node that runs as root and listens beyond loopback: those never allow it. (true or false)
     admit_owner: true
+
+    # More names and addresses for the certificate that the node issues itself, such as a load balancer's or
+    # *.example.org. The certificate always has the host's short and full names, its addresses, the advertised name
+    # and localhost. Python clients need none of them. (list of host names or IP addresses; comma-separated outside
+    # YAML)
+    names: []
 
   # The port for Redis clients (docs/redis.md).
   redis:
@@ -421,7 +438,7 @@ dht:
     # Unless it is set, it is lower on a machine with little memory.
     # memory_max_mb: 1024
 
-  # The audit log of client activity (docs/encryption-and-audit.md).
+  # The audit log of client activity (docs/security.md).
   audit:
     # The events that are audited. access: client connections, refusals and operator commands. writes: also every
     # write, before it is stored. all: also every read. auto: access with security.certs, otherwise off. (auto or off

@@ -149,13 +149,18 @@ class SharedConfig:
         (),
         PREFIXES,
         "The prefixes of write-once keys, such as `plan:`. Clients on this host keep reading a value until it "
-        "expires, even if its key is changed or deleted. Empty: shared memory is disabled.",
+        "expires, even if its key is changed or deleted. Empty: shared memory is disabled. Prefer the client's "
+        "`once=`, which is faster, and give a prefix to only one of the two. Clients fall back to the cluster within "
+        "half a second after the node crashes, hangs or detects that it has lost its quorum. `agi-dht status` shows "
+        "whether the table is in use. systemd deletes it when you log out, unless logind.conf has `RemoveIPC=no`. A "
+        "killed node leaves it behind until it restarts, and `rm /dev/shm/agi-dht-*` removes all tables on a host.",
     )
     size_mb: int = knob(
         64,
         integer(1, 1 << 20),
         "The shared memory that the node reserves in /dev/shm. New values evict the oldest. If there is not enough "
-        "space, the node logs a warning and runs without it.",
+        "space, the node logs a warning and runs without it. Containers often have only 64 MiB there, and the table "
+        "counts towards the memory limit of the container or job.",
         unit="MiB",
         more="the host has less memory for applications",
         less="fewer values fit, and clients request the others from the node",
@@ -163,7 +168,8 @@ class SharedConfig:
     readers: str = knob(
         "owner",
         choice("owner", "group", "all"),
-        "The users of this host whose clients may read the shared memory. They can read all values in it.",
+        "The users of this host whose clients may read the shared memory. They can read all values in it. A "
+        "client in a container with its own time namespace cannot use it.",
     )
 
 
