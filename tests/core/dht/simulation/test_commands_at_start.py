@@ -11,6 +11,7 @@ from agi.core.dht.client.api.base import core_of
 from agi.core.dht.client.api.restore import ClusterRestore
 from agi.core.dht.client.api.snapshots import list_snapshots
 from agi.core.dht.node.auth import role_table
+from agi.core.dht.node.handlers.queries import HOLD_S
 from agi.core.dht.protocol.access import ADMIN, NODE, USER, Principal
 from agi.core.dht.protocol.formats.record import pack
 from agi.core.dht.protocol.hlc import from_ms
@@ -45,11 +46,14 @@ async def locate(client: DHTClient) -> bool:
     return bool(await client.locate("k"))
 
 
-@pytest.mark.parametrize("command", [restore, repair, snapshots, set_weight, locate])
+@pytest.mark.parametrize(
+    ("command", "delay_s"),
+    [*((command, 2.0) for command in (restore, repair, snapshots, set_weight, locate)), (restore, 2.5 * HOLD_S)],
+)
 def test_a_command_waits_for_the_roles(
-    command: Callable[[DHTClient], Awaitable[bool]], monkeypatch: pytest.MonkeyPatch
+    command: Callable[[DHTClient], Awaitable[bool]], delay_s: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(role_table, "FIRST_EXCHANGE_S", 2.0)
+    monkeypatch.setattr(role_table, "FIRST_EXCHANGE_S", delay_s)
 
     async def main(sim: Simulation) -> bool:
         cluster = SimCluster(sim, healthy_scenario(sim.seed, 3))
