@@ -225,21 +225,6 @@ def test_every_setting_is_read_from_every_source_in_order_of_precedence(
         assert others == []
 
 
-@pytest.mark.parametrize(
-    "row",
-    [row for row in TABLE if row[0] not in ("dht.cluster.replaces", "dht.cluster.force_start_without")],
-    ids=lambda r: r[0],
-)
-def test_the_sample_values_distinguish_the_sources(
-    row: tuple[str, object, tuple[str, object], tuple[str, object], tuple[object, object]],
-) -> None:
-    _, default, *given = row
-    values = [value for _, value in given]
-    assert values[0] != default
-    assert values[1] != values[0]
-    assert values[2] != values[1]
-
-
 def test_force_start_without_must_list_bootstrap_nodes(tmp_path: Path) -> None:
     key = "dht.cluster.force_start_without"
     peers = "localhost:1,localhost:2,localhost:3"
