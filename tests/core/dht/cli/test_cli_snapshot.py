@@ -763,7 +763,7 @@ def test_the_latest_is_not_guessed_among_snapshots_of_0_8_0_with_a_future_date(b
 async def test_restore_needs_few_open_files_and_revives_no_keys_of_old_processes(
     tmp_path, nodes_on_disk, command, count
 ):
-    old = dict.fromkeys((f"{endpoints.PREFIX}n0", f"{endpoints.KNOWS_PREFIX}n0", "resp:scan:1"), b"old")
+    old = dict.fromkeys((f"{endpoints.PREFIX}n0", "resp:port-knows-pieces:n0", "resp:scan:1"), b"old")
     async with nodes_on_disk(count) as source:
         client = await source.client()
         await client.put_many(DATA | old, consistency="ALL")

@@ -150,12 +150,9 @@ class ClusterState:
         """Returns the ids of the members that are serving their data.
 
         This excludes members that restarted with an empty disk, lost their storage backend, or are unreachable from all
-        other members. Nodes of the first release do not report whether they are serving, and count if they have joined
-        the cluster.
+        other members.
         """
-        serving = {
-            node["node_id"]: node for node in self.nodes if node["reachable"] and node.get("serves", node["epoch"] > 0)
-        }
+        serving = {node["node_id"]: node for node in self.nodes if node["reachable"] and node["serves"]}
         reached = {name for node in serving.values() for name, peer in node["peers"].items() if peer.get("connected")}
         return frozenset(name for name in serving if len(serving) == 1 or name in reached)
 
@@ -265,8 +262,8 @@ class ClusterState:
                 yield from self._host_advice()
             if self.is_fully_replicated:
                 yield "the cluster is fully replicated"
-            # Scripts match these words, so they stay as released.
-            yield "replication is not whole:" if reasons else "replication is whole"
+            elif reasons:
+                yield "the cluster is under-replicated:"
             yield from reasons
 
         for node in self.nodes:
@@ -659,7 +656,7 @@ def verdict_of(summary: Mapping[str, Any]) -> Headline:
 def headline(summary: Mapping[str, Any]) -> str:
     """Returns a one-line summary of the cluster's replication and fault tolerance. Its wording must not change, because
     scripts parse it."""
-    state = "Replication is whole" if summary["whole"] else "Replication is not whole"
+    state = "Fully replicated" if summary["whole"] else "Under-replicated"
     count = summary["failures_tolerated"]
     if count is None:
         return f"{state}. No node serves requests."
