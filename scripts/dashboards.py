@@ -74,7 +74,8 @@ CLUSTER = {
     ],
     "Sources of latency": [
         Chart("Wait for disk reads, p99", "s",
-              {p99("dht_read_wait", "instance") + " >= 0 or 0 * sum by (instance) (dht_read_wait_seconds_count{@})": "{{instance}}"},
+              {p99("dht_read_wait", "instance") + " >= 0 or 0 * sum by (instance) (dht_read_wait_seconds_count{@})":
+               "{{instance}}"},
               "Zero while the data that is read fits in memory."),
         Chart("Disk sync latency, p99", "s", {p99("dht_sync_duration", "instance"): "{{instance}}"}),
         Chart("Event loop lag, p99", "s", {p99("dht_event_loop_lag", "instance"): "{{instance}}"},
@@ -104,9 +105,9 @@ CLUSTER = {
 }  # fmt: skip
 NODE = {
     "Requests": [
-        Chart("Keys coordinated per second", "ops", {rate("dht_operations", "operation"): "{{operation}}"},
-              "Direct operations are fast-path reads and writes that clients sent to this replica."),
-        Chart("Coordinator latency, p99", "s", {p99("dht_operation_duration", "operation"): "{{operation}}"}),
+        Chart("Replica operations per second", "ops", {rate("dht_replica_operations", "operation"): "{{operation}}"}),
+        Chart("Failed keys per second", "ops", {rate("dht_operation_failures", "operation"): "{{operation}}"},
+              "Keys that this node coordinated. An unmet write condition is not a failure."),
         Chart("Replica latency, p99", "s", {p99("dht_replica_duration", "operation"): "{{operation}}"}),
         Chart("Unmet conditions per second", "ops", {rate("dht_refused", "error"): "{{error}}"}),
         Chart("In-flight requests", "bytes", {"dht_pending_bytes{@}": "bytes"}),

@@ -44,9 +44,9 @@ async def test_http_pages_report_health_readiness_and_metrics(tmp_path: Path) ->
         pages = [await _page(cluster, i, "/metrics") for i in range(3)]
         counted = [
             float(line.split()[1]) for _, text in pages for line in text.splitlines()
-            if line.startswith('dht_operations_total{operation="put"}')
+            if line.startswith('dht_replica_operations_total{operation="write"}')
         ]  # fmt: skip
-        assert sum(counted) == 20
+        assert sum(counted) == 3 * 20
         readiness = functools.partial(_page, cluster, 0, "/readyz")
         await result_of(readiness, lambda page: not json.loads(page[1])["replication"])
         page = await _page(cluster, 0, "/readyz")

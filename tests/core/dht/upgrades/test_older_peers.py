@@ -13,43 +13,29 @@ from agi.core.dht.client.cluster.local_mode import LocalModeConnector
 from agi.core.dht.local_mode.address import SCHEME
 from agi.core.dht.protocol.wire.messages import Hello
 from agi.core.dht.transport.handshake import check_version, new_hello
-from agi.core.dht.types import REVISION
-
-FIELDS = {"0.13.0": 56, "0.16.0": 58}
-"""How many fields the Hello of each version has."""
 
 
-def as_sent_by(version, hello):
+def as_sent_by_older_version(hello):
     fields = msgspec.msgpack.decode(msgspec.msgpack.encode(hello))
-    return msgspec.convert(fields[: FIELDS[version]], Hello)
+    return msgspec.convert(fields[: Hello.__struct_fields__.index("revision")], Hello)
 
 
-@pytest.mark.parametrize("kind", ["node", "client"])
-def test_the_last_release_is_admitted_with_revision_0(kind):
-    hello = new_hello(kind, "a")
-    assert hello.revision == REVISION > 0
-    hello.reports_disk_waits = kind == "node"  # As version 0.16.0 sets it.
-    released = as_sent_by("0.16.0", hello)
-    check_version(released)
-    assert released.revision == 0
-
-
-@pytest.mark.parametrize(("kind", "step"), [("node", "upgrade every node to 0.16.0 first"), ("client", "upgrade it")])
+@pytest.mark.parametrize(("kind", "step"), [("node", "upgrade every node to 0.17.0 first"), ("client", "upgrade it")])
 async def test_a_node_refuses_an_older_peer(kind, step):
     async with Cluster(1) as cluster:
-        with pytest.raises(OlderNode, match=f"{kind} a is older than version 0.16.0: {step}"):
-            await cluster.wire(0, hello=as_sent_by("0.13.0", new_hello(kind, "a")))
+        with pytest.raises(OlderNode, match=f"{kind} a is older than version 0.17.0: {step}"):
+            await cluster.wire(0, hello=as_sent_by_older_version(new_hello(kind, "a")))
 
 
 async def test_a_client_refuses_an_older_node_without_waiting_for_its_timeout():
     def shorten(source, destination, message):
         if isinstance(message, Hello) and message.kind == "node":
-            message.reports_disk_waits = None
+            message.revision = 0
 
     async with Cluster(1) as cluster:
         cluster.rule(shorten)
         async with asyncio.timeout(1):
-            with pytest.raises(OlderNode, match=r"node n0 is older than version 0\.16\.0: upgrade every node"):
+            with pytest.raises(OlderNode, match=r"node n0 is older than version 0\.17\.0: upgrade every node"):
                 await cluster.client(timeout=60)
 
 
@@ -58,8 +44,8 @@ async def test_an_older_node_of_a_directory_is_reported_with_its_own_step(monkey
         return {f"unix:{directory}/dht.sock": ""}
 
     async def greet(address):
-        check_version(as_sent_by("0.13.0", new_hello("node", "a")))
+        check_version(as_sent_by_older_version(new_hello("node", "a")))
 
     monkeypatch.setattr(LocalModeConnector, "_addresses", addresses)
-    with pytest.raises(OlderNode, match=r"node of /state is older than version 0\.16\.0: close the programs"):
+    with pytest.raises(OlderNode, match=r"node of /state is older than version 0\.17\.0: close the programs"):
         await LocalModeConnector().greet(f"{SCHEME}/state", greet)

@@ -89,5 +89,4 @@ class LongRequests:
             if len(self._tasks) >= CROWD:
                 self._node.busy.note_progress(started)
 
-        self._node.metrics.latencies[self._kind].observe(self._node.clock.monotonic() - started)
         deliver(reply, answer, trace=trace)

@@ -139,7 +139,6 @@ class Updates:
         now = self._clock.monotonic()
         requests.release(now, batch.cost, len(results))
         requests.metrics.operations["update"] += len(results)
-        requests.metrics.latencies["update"].observe(now - batch.started, len(results))
         requests.metrics.fail_keys("update", [(i, r.error) for i, r in enumerate(results) if r.error is not None])
         answer = self._stamped(UpdateReply(request.id, results))
         remembered = answer

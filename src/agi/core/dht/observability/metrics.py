@@ -50,10 +50,9 @@ class Metrics:
     """One node's counters since its start. Operations count keys, not batches."""
 
     def __init__(self) -> None:
-        self.operations = dict.fromkeys((*OPERATIONS, "direct_get", "direct_put", "direct_delete"), 0)
-        """The number of keys handled, by operation. Names that start with `direct_` count requests that clients sent
-        straight to this replica, without a coordinator."""
-        self.latencies = {name: Histogram() for name in OPERATIONS}
+        self.operations = dict.fromkeys((*OPERATIONS, "direct_put"), 0)
+        """The number of keys handled, by operation. `direct_put` counts those that clients sent straight to this
+        replica, without a coordinator."""
         self.slow: deque[tuple[int, str, int, int, str]] = deque(maxlen=SLOW_KEPT)
         """Recent slow requests: wall time in ms, kind, key count, duration in ms, correlation id."""
         self.failures: dict[str, int] = {}
