@@ -108,6 +108,15 @@ def test_simultaneous_first_starts_agree_on_one_ca(link, tmp_path, monkeypatch):
             assert len(set().union(*hosts.map(start, range(first, first + 4)))) == 1
 
 
+@pytest.mark.posix
+def test_a_host_finds_the_ca_although_it_has_cached_its_absence(directory, monkeypatch):
+    Nfs().mount(monkeypatch)
+    assert not (directory / "ca.key").exists()
+    with ThreadPoolExecutor(1) as other_host:
+        first, _ = other_host.submit(open_authority, directory, personal.CLUSTER).result()
+    assert personal_node_identity("n1", [], plain=False).parts.trusted == first.trusted
+
+
 def test_the_creator_of_a_ca_writes_the_admin_identity_although_its_request_was_repeated(directory, monkeypatch):
     monkeypatch.setattr(os, "link", retransmitted)
     assert open_authority(directory, "dht")[1]
