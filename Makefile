@@ -162,8 +162,8 @@ test-site: $(STAMP)  ## emulated hosts with NFS, sshd and Slurm; needs root on D
 test-containers: $(STAMP)  ## the image, the compose file and the chart; needs root on Debian
 	@ENGINE=$(ENGINE) timeout --signal INT --kill-after 60 1800 $(BIN)/python -m pytest -n 0 -rs --timeout 1200 --durations 5 tests/containers
 
-dist/kubernetes/bin/kube-scheduler:
-	@micromamba create -qy -p $(abspath dist/kubernetes) -c conda-forge kubernetes-helm kubernetes-server etcd
+dist/kubernetes/bin/kubectl:
+	@micromamba create -qy -p $(abspath dist/kubernetes) -c conda-forge kubernetes-client kubernetes-helm kubernetes-server etcd
 
 dist/launchers/.installed: | $(STAMP)
 	@for name in impi_rt mpich openmpi; do micromamba create -qy -p $(abspath dist/launchers)/$$name -c conda-forge $$name || exit; done
@@ -171,7 +171,7 @@ dist/launchers/.installed: | $(STAMP)
 	  --target dist/launchers/deepspeed deepspeed einops hjson msgpack ninja py-cpuinfo
 	@touch $@
 
-test-deployments: $(STAMP) dist/kubernetes/bin/kube-scheduler dist/launchers/.installed dist/frameworks/.installed  ## real Slurm, sshd, launchers and Kubernetes scheduler; needs root on Debian, and micromamba: ONLY=batch
+test-deployments: $(STAMP) dist/kubernetes/bin/kubectl dist/launchers/.installed dist/frameworks/.installed  ## real Slurm, sshd, launchers and Kubernetes scheduler; needs root on Debian, and micromamba: ONLY=batch
 	@scripts/system_packages --require deployments
 	@PATH="$(abspath $(BIN)):$$PATH:$(abspath dist/kubernetes/bin)" $(PYTEST) -n 0 -rs --timeout 300 tests/deployments $(if $(ONLY),-k "$(ONLY)")
 

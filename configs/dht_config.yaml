@@ -100,7 +100,7 @@ dht:
   storage:
     # The storage engine. rocksdb stores records on local disk. memory loses everything on exit, and the cluster then
     # refuses the node until it starts with --replace and its own id. redis keeps records in memory and on a Redis
-    # server, from which it reloads them at startup (docs/operations.md). (memory or rocksdb or redis)
+    # server, from which it reloads them at startup (docs/formation.md). (memory or rocksdb or redis)
     backend: rocksdb
 
     # The RocksDB data directory. Each node needs its own. {node_id} expands to the node id, with unsafe characters

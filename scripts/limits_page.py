@@ -109,9 +109,9 @@ they are tested, and for limits that only a failure can reach.
 | Length of a lock's name | that of a key, less the {len(types.LOCK_PREFIX)} bytes of `{types.LOCK_PREFIX.decode()}` | `InvalidKey` |
 | Keys of `get_many`, `put_many` and `delete_many` | none; the client splits them into frames of up to {batch.BATCH_KEYS_MAX:,} keys and {size(types.BATCH_BYTES_MAX)}, so a call is not atomic | `BatchError` with the keys that failed |
 | Queued updates per key and client | {read_modify_write.WAITING_MAX:,} | `Overloaded` |
-| Conditional operations that wait for one key at a node | **In practice** 1,600, beyond which most are refused or time out, unless they [wait for their turn](../client.md#many-calls-at-once) in one client. Hard limit: {consensus.WAITING_MAX:,} | `Overloaded` |
+| Conditional operations that wait for one key at a node | **In practice** 1,600, beyond which most are refused or time out, unless they [wait for their turn](../client.md#timeouts-and-overload) in one client. Hard limit: {consensus.WAITING_MAX:,} | `Overloaded` |
 | Results of conditional operations that a key keeps for retries | the last {registers.HISTORY_OPS}, and for busy keys at least 4 MiB more in the memory of each node | `OutcomeUnknown` for the retry of an older one |
-| Concurrent calls of one client | {admission.BURST_MAX:,}, and at most as many as the cluster answers within `queue_s` (0.5 s); the first {async_client.ADMITTED_CALLS_MIN:,} are always accepted. Calls that [wait for their turn](../client.md#many-calls-at-once) do not count | `Overloaded` without a retry. Use `put_many` or fewer callers. |
+| Concurrent calls of one client | {admission.BURST_MAX:,}, and at most as many as the cluster answers within `queue_s` (0.5 s); the first {async_client.ADMITTED_CALLS_MIN:,} are always accepted. Calls that [wait for their turn](../client.md#timeouts-and-overload) do not count | `Overloaded` without a retry. Use `put_many` or fewer callers. |
 | Bytes of large reads in flight per client | {size(flow_control.WINDOW_BYTES)} from each replica | the client waits for earlier replies |
 | Page of a scan | {types.SCAN_LIMIT_MAX:,} keys and {size(types.BATCH_BYTES_MAX)} | a shorter page; `iterate` gets all pages |
 | Chunked values that one `scan` returns | **In practice** 100 MiB, or it times out. Hard limit: {size(client_scan.LARGE_VALUES_BYTES_MAX)} | `InvalidRequest`; use `iterate` |
@@ -207,9 +207,9 @@ A queue can be of any length. Each is coordinated through one key, so use severa
 | Attempts of a write against newer versions | {writes.RESTAMPS_MAX} | `OutcomeUnknown` |
 | Writes of one group commit | {size(group_commit.GROUP_BYTES_MAX)} | `Overloaded` |
 | Requests at a replica that wait for a newer topology | {replica_requests.PARKED_MAX:,} requests, and {size(replica_requests.PARKED_BYTES_MAX)} of keys and records | `Overloaded` |
-| Vector searches | **In practice** 26 over 20,000 vectors, beyond which most time out, unless they [wait for their turn](../client.md#many-calls-at-once) in one client. Hard limit: {search.SEARCHES_MAX} as coordinator, with scans {replica_requests.REPLICA_SCANS_MAX} as replica | `Overloaded` |
+| Vector searches | **In practice** 26 over 20,000 vectors, beyond which most time out, unless they [wait for their turn](../client.md#timeouts-and-overload) in one client. Hard limit: {search.SEARCHES_MAX} as coordinator, with scans {replica_requests.REPLICA_SCANS_MAX} as replica | `Overloaded` |
 | Vectors in memory | **In practice** 400 collections, beyond which creating one costs up to three times as much. Hard limit: {setting("search.memory_max_mb")}; {manager.COLLECTIONS_MAX:,} collections | `ConfigError` for searches; the least recently used index is evicted |
-| Scans | **In practice** 19, beyond which some are refused, unless they [wait for their turn](../client.md#many-calls-at-once) in one client. Hard limit: {scan.SCANS_MAX} as coordinator, {replica_requests.REPLICA_SCANS_MAX} as replica | `Overloaded` |
+| Scans | **In practice** 19, beyond which some are refused, unless they [wait for their turn](../client.md#timeouts-and-overload) in one client. Hard limit: {scan.SCANS_MAX} as coordinator, {replica_requests.REPLICA_SCANS_MAX} as replica | `Overloaded` |
 | Concurrent administrative queries (`status`, `topology` and others) | {queries.QUERIES_MAX} | `Overloaded` |
 | Watches | {subscriptions.WATCHES_MAX:,} of one client, or of all gRPC callers of a node; {feeds.FEEDS_MAX:,} in all at a node, or {feeds.FEEDS_MAX // feeds.USUAL_CLIENTS} for each watching client if that is more. Tested with 110 clients of 16 watches each | `Overloaded` |
 | Changes buffered for a slow watcher | {feeds.FeedPace().keys_max:,} keys at a node; {WatchIntervals().ready_max:,} events or {size(inbox.READY_BYTES_MAX)} at the client, and {inbox.OFFERED_MAX} more events at a blocking one | the newest state of each key, without those in between |
@@ -282,7 +282,7 @@ fill its memory, with `Overloaded`.
 
 ### The size of the reserve
 
-A node keeps space for deletes on [a full disk](../operations.md#a-full-disk). It reserves the largest of these amounts:
+A node keeps space for deletes on [a full disk](../operations.md#a-full-store). It reserves the largest of these amounts:
 
 | room to | size |
 |---|---|

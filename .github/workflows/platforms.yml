@@ -1,5 +1,5 @@
 # Installs the package from wheels on real Linux, macOS and Windows machines, and runs the tests that `make test-macos`
-# and `make test-windows` run on Linux. See docs/platforms.md.
+# and `make test-windows` run on Linux. See docs/reference/platforms.md.
 name: platforms
 
 on:

@@ -70,7 +70,7 @@ groups:
           summary: "if one more node fails, some keys will be unavailable"
           action: >-
             Start or replace the missing node now. With fewer than three replicas this alert always fires, so delete the
-            rule. See docs/operations.md#common-situations.
+            rule. See docs/operations.md#recover-from-several-failures.
           runbook: *runbook
       - alert: DhtTopologiesDiffer
         expr: max by (job) (dht_topology_epoch) != min by (job) (dht_topology_epoch)
@@ -98,7 +98,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has damaged data that it cannot restore"
           action: >-
-            Start any node that is down, and check the disk. See docs/operations.md#damaged-data.
+            Start any node that is down, and check the disk. See docs/operations.md#repair-damaged-data.
           runbook: *runbook
       - alert: DhtNodeDown
         expr: up{job="dht"} == 0
@@ -108,7 +108,7 @@ groups:
           summary: "{{ $labels.instance }} is unreachable"
           action: >-
             Start the node, or replace or remove it and delete it from `prometheus.yml`. See
-            docs/operations.md#common-situations.
+            docs/operations.md#recover-from-several-failures.
           runbook: *runbook
       - alert: DhtReplicationLag
         expr: max by (job) (dht_replication_lag_seconds) > 600
@@ -147,7 +147,7 @@ groups:
           summary: "garbage collection has stopped, because a replica is down"
           action: >-
             Garbage collection needs every replica. Start, replace or remove the missing node before the disks fill. See
-            docs/operations.md#garbage-collection.
+            docs/operations.md#free-space.
           runbook: *runbook
       - alert: DhtGarbageGrows
         # The backlog follows the load, so it is compared with the peak of a whole day.
@@ -294,5 +294,5 @@ groups:
         annotations:
           summary: "nodes are running {{ $value }} different versions"
           action: >-
-            Finish the rolling upgrade. See docs/operations.md#rolling-upgrades.
+            Finish the rolling upgrade. See docs/operations.md#restart-or-upgrade-nodes.
           runbook: *runbook

@@ -1,4 +1,4 @@
-"""The aging test: uses every feature for a long time while the live data stays constant (design/simulation.md).
+"""The aging test: uses every feature for a long time while the live data stays constant (design/testing.md).
 
 Its checks know nothing about any feature or bug:
 

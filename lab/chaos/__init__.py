@@ -1,4 +1,4 @@
-"""Chaos tests: runs real nodes under real faults, and checks every client operation (design/chaos.md).
+"""Chaos tests: runs real nodes under real faults, and checks every client operation (design/testing.md).
 
 The faults are killed and frozen processes, network partitions, a full disk, power loss, clock skew and membership
 changes.

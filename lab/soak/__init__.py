@@ -1,4 +1,4 @@
-"""The soak test: the swarm's mix of calls on real node processes, without faults (design/simulation.md).
+"""The soak test: the swarm's mix of calls on real node processes, without faults (design/testing.md).
 
 It covers what the simulation replaces or leaves out: RocksDB, sockets, the blocking client and the Redis port. Run it
 with `python -m lab soak`, and add `--nodes 0` for local mode.

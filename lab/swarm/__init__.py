@@ -1,6 +1,6 @@
 """Swarm testing: each seed mixes its own subset of the public calls on shared keys, under its own constants.
 
-lab/swarm/mix.py lists the calls, and lab/swarm/run.py runs them on a simulated cluster. design/simulation.md explains
+lab/swarm/mix.py lists the calls, and lab/swarm/run.py runs them on a simulated cluster. design/testing.md explains
 the method.
 
 A finding names the check that failed:

@@ -27,7 +27,7 @@ CLIENTS = "DHTClient", "SyncDHTClient"
 _FENCE = re.compile(r"(^```.*?^```)", re.M | re.S)
 _LINK = re.compile(r"(?<=\]\()(?![a-z]+:)([^)\s#]+)(?=[#)])")
 """The path of a relative link, without its anchor."""
-_LISTED = re.compile(r"^\| \[([^\]]+)\]\(([^)]+\.md)\)", re.M)
+_LISTED = re.compile(r"^- \[([^\]]+)\]\(([^)]+\.md)\)", re.M)
 _MODULE_ROW = re.compile(rf"^\| `({PACKAGE}[\w.]*)` \|(.*)\|$", re.M)
 _NAME = re.compile(r"(?<!\[)`([\w.]+)`")
 _LANGUAGES = {".py": "python", ".js": "javascript", ".sh": "bash", ".proto": "protobuf", ".yml": "yaml"}

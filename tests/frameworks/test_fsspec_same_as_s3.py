@@ -1,6 +1,6 @@
 """The same generated programs run on `dht://` and on s3fs with MinIO, and their outcomes must agree.
 
-docs/files.md lists the differences. Each has one place here, marked "Difference".
+DHTFileSystem's docstring lists the differences. Each has one place here, marked "Difference".
 """
 
 from __future__ import annotations

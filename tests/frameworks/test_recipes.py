@@ -1,4 +1,4 @@
-"""The recipes in docs/integrations.md keep working while processes crash."""
+"""The recipes in docs/locks.md keep working while processes crash."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ import pytest
 
 from agi.core.dht import DHTClient, Fence, FenceRejected
 
-PAGE = (Path(__file__).parents[2] / "docs/integrations.md").read_text(encoding="utf-8")
+PAGE = (Path(__file__).parents[2] / "docs/locks.md").read_text(encoding="utf-8")
 
 
 def recipe(heading: str) -> str:
-    text = PAGE[PAGE.index(f"### {heading}\n") :]
+    text = PAGE[PAGE.index(f"## {heading}\n") :]
     return re.search(r"^```python\n(.*?)^```", text, re.MULTILINE | re.DOTALL)[1]
 
 

@@ -48,7 +48,7 @@ async def seconds(call: Awaitable[Any]) -> float:
     return now() - began
 
 
-# --- docs/consensus.md
+# --- docs/consistency.md#atomic-updates
 
 
 async def under_consensus(cluster: Cluster, key: str) -> bool:

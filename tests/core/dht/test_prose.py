@@ -64,6 +64,15 @@ def test_prose_uses_plain_words() -> None:
     assert list(_lines([*CODE, *PAGES], UNCLEAR)) == []
 
 
+def test_the_guide_keeps_its_budget() -> None:
+    pages = {page.name: page.read_text(encoding="utf-8") for page in ROOT.glob("docs/*.md")}
+    words = {name: len(text.split()) for name, text in pages.items()}
+    advice = "move a detail to the docstring, help or setting that it concerns"
+    assert {name: count for name, count in words.items() if count > 2000} == {}, advice
+    assert sum(words.values()) <= 25_000, advice
+    assert [name for name, text in pages.items() if "# Edge cases" in text] == [], advice
+
+
 def test_the_page_of_limits_is_current() -> None:
     written = runpy.run_path(str(ROOT / "scripts/limits_page.py"))["PAGE"]
     assert (ROOT / "docs/reference/limits.md").read_text(encoding="utf-8") == written, "change scripts/limits_page.py"
@@ -77,8 +86,8 @@ def test_generated_pages_are_current(name: str) -> None:
     assert (ROOT / f"docs/reference/{name}.md").read_text(encoding="utf-8") == written, "run `make generate`"
 
 
-def test_the_guide_to_full_disks_has_the_sizes_of_the_code() -> None:
-    page = " ".join((ROOT / "docs/operations.md").read_text(encoding="utf-8").split())
+def test_the_design_of_full_disks_has_the_sizes_of_the_code() -> None:
+    page = " ".join((ROOT / "design/node.md").read_text(encoding="utf-8").split())
     phrases = [
         f"writes at most {space.SMALL_BYTES >> 10} KiB",
         f"grows by at most {space.IGNORED_GROWTH_BYTES} bytes",

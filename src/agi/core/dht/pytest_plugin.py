@@ -1,6 +1,12 @@
 """pytest fixtures for testing applications against a cluster (docs/testing.md). pytest loads them automatically.
 
 Nothing is imported until a test requests a fixture.
+
+With `dht_reset = false` in pytest's configuration file, the cluster is never reset, except that `dht_client` still
+deletes all keys after each test.
+
+A fixture with a wider scope may load data or stop a node for all of its tests. Until that fixture ends, the cluster is
+treated as with `dht_reset = false`.
 """
 
 from __future__ import annotations

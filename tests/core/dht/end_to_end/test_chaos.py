@@ -1,4 +1,4 @@
-"""A short chaos run (design/chaos.md): real processes under faults keep all acknowledged writes, and leave nothing
+"""A short chaos run (design/testing.md): real processes under faults keep all acknowledged writes, and leave nothing
 behind."""
 
 from __future__ import annotations

@@ -106,7 +106,7 @@ def test_documented_programs_run_in_order_twice(
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("name", ["quickstart", "local-mode", "reference/cli", "consensus", "locks", "security"])
+@pytest.mark.parametrize("name", ["quickstart", "local-mode", "reference/cli", "locks", "security"])
 def test_documented_commands_run_in_sequence(
     name: str, cluster: LocalCluster, request: pytest.FixtureRequest, tmp_path: Path
 ) -> None:

@@ -152,7 +152,7 @@ def test_the_backlog_is_reported_only_when_something_is_wrong() -> None:
     assert backlog_warnings(troubled) == [
         "garbage collection waits for d, with up to 12,345 deleted and expired keys per node",
         "b is slowing writes, until its garbage collection has caught up",
-        "c has overdue background work: rounds by 120 min (agi-dht docs operations)",
+        "c has overdue background work: rounds by 120 min (agi-dht docs design/node.md#background-tasks)",
     ]
 
 

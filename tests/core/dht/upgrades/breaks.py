@@ -43,6 +43,12 @@ BREAKS = (
     Break("An `MGET` no longer locks busy keys"),
     Break("A Redis command waits at most 4.5 s for an earlier large write of its keys"),
     Break("`load` refuses more rows that have two readings"),
+    Break(
+        "Seven misleading metrics are gone",
+        r"^metrics: dht_(operations|operation_duration_seconds|failures|hints|peer_connected|keys|store_engine) is gone",
+    ),
+    Break('`status` and `top` no longer print "replication is whole"'),
+    Break("Nodes and clients before 0.17.0 get `OlderNode`"),
 )
 
 HARMLESS: tuple[str, ...] = ()

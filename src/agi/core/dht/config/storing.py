@@ -27,7 +27,7 @@ class StorageConfig:
         choice("memory", "rocksdb", "redis"),
         "The storage engine. `rocksdb` stores records on local disk. `memory` loses everything on exit, and the "
         "cluster then refuses the node until it starts with `--replace` and its own id. `redis` keeps records in "
-        "memory and on a Redis server, from which it reloads them at startup (docs/operations.md).",
+        "memory and on a Redis server, from which it reloads them at startup (docs/formation.md).",
     )
     path: str = knob(
         "./dht-data/{node_id}",

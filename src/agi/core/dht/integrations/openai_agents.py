@@ -46,6 +46,12 @@ class DHTSession(KeepsValues, SessionABC):
     `DHTSession.connect("localhost:7000", session_id="ada")` creates a client for a single session. Loading the latest
     items takes one read, and saving a turn takes one conditional write.
 
+    `OpenAIResponsesCompactionSession` replaces a history with its summary atomically, also with `EncryptedSession`
+    inside or outside it. If another writer has changed the history meanwhile, the SDK skips the compaction and logs
+    that. A call of `run_compaction` needs a `response_id` in the mode `previous_response_id`. As with the SDK's own
+    sessions, it also deletes the items beyond a `limit`, which automatic compaction keeps. If a subclass overrides
+    `get_items` or `add_items`, the SDK clears the session before it adds the summary.
+
     Args:
         client: a connected client, or None to use AGI_DHT_CONNECT (docs/integrations.md). Sessions may share one.
         session_id: identifies the session. Use the same id to continue it on any machine.

@@ -351,7 +351,7 @@ class ClusterState:
         elif (more := placed.factor - len(by_host(placed.members))) > 0:
             yield f"{placed.factor} replicas on separate hosts need {_counted(more, 'more host')}"
         elif placed.factor > 2 and not spare_hosts(placed, frozenset(placed.by_id)):
-            yield "node.rack and node.zone put several replicas of some keys on one host (agi-dht docs operations)"
+            yield "node.rack and node.zone put several replicas of some keys on one host (agi-dht docs formation)"
 
     def _local_mode_advice(self) -> Iterator[str]:
         """Yields a warning that a local-mode store is not replicated, and how to grow it into a cluster."""
@@ -584,7 +584,7 @@ def backlog_warnings(states: Answers) -> list[str]:
         late = {chore: late_s for chore, late_s in each.get("overdue_s", {}).items() if late_s >= OVERDUE_AFTER_S}
         if late and not each.get("stopped_by"):
             chores = ", ".join(f"{chore} by {span_text(late_s)}" for chore, late_s in late.items())
-            lines.append(f"{name} has overdue background work: {chores} (agi-dht docs operations)")
+            lines.append(f"{name} has overdue background work: {chores} (agi-dht docs design/node.md#background-tasks)")
     return lines
 
 

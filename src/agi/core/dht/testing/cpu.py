@@ -23,7 +23,7 @@ Action = Callable[[], None]
 
 @dataclass(frozen=True, slots=True)
 class CpuCosts:
-    """The CPU time of a node's work, in seconds. The defaults are those of real nodes with TLS (design/simulation.md).
+    """The CPU time of a node's work, in seconds. The defaults are those of real nodes with TLS (design/testing.md).
 
     Attributes:
         handshake_s: accepting one connection, even if its client has given up meanwhile.

@@ -1,6 +1,6 @@
 """Generates a simulated cluster's scenario from a seed: size, settings, workload and faults.
 
-Each seed has a profile that limits the kinds of fault, so that they do not mask each other (design/simulation.md).
+Each seed has a profile that limits the kinds of fault, so that they do not mask each other (design/testing.md).
 """
 
 from __future__ import annotations

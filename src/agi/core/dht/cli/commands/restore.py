@@ -34,6 +34,9 @@ def restore_folder(folder: Path) -> None:
     data to it, provided that a majority of each key's replicas remains. If you have no machine for that node, list a
     placeholder address in --peers and cluster.force_start_without on the others.
 
+    The cluster forms once all nodes are up. The replication factor and weights must match the backup, whose racks and
+    zones apply. Run `agi-dht wait-healthy` before you admit clients.
+
     --json prints {"folder", "node_id", "nodes": [the ids of all nodes in the backup]}.
 
     Example:

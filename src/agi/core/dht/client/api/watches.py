@@ -24,6 +24,9 @@ class WatchCalls(CallGroup):
         The snapshot is a scan in key order, so it does not complete while writers add keys ahead of it faster than the
         application takes them.
 
+        If 4,096 watched keys have changes that cannot be confirmed because most of their replicas are down, the whole
+        watch pauses until those keys have a quorum again.
+
         Raises InvalidKey immediately. From the first `await` on it may raise AccessDenied, IdentityRefused, Overloaded
         (1,024 watches are open), ClientClosed and, until the snapshot is complete, Unavailable.
         """

@@ -118,6 +118,39 @@ class DHTFileSystem(AsyncFileSystem):
     Calls ignore the tuning keywords of other file systems, such as `refresh`. Any other unknown keyword, such as
     `version_id`, raises an error unless it is None.
 
+    `open`, `pipe`, `put` and `copy` also take `ttl_seconds`.
+
+    It differs from s3fs only in these outcomes, as `make test-frameworks` checks with generated programs:
+
+    - A `with` block that fails leaves the path unchanged. So does an unclosed file that is empty, or whose path was
+      saved again or removed after it was opened. That check costs each `open` one read.
+    - Processes that download to one cache directory at once each read the whole file.
+    - Mode "xb" raises FileExistsError for an existing file, and `rm` raises FileNotFoundError for a missing path.
+    - A range beyond the end of a file returns no bytes.
+    - A directory that `mkdir`, `fsspec.open` or a copy has created stays when it is empty.
+
+    Any key below a path makes it a directory, so checking for one reaches every node, unless `mkdir` created it.
+    `isdir` and `mkdir` make this check. So do `exists`, `info`, `rm` and opening for reading if the file is missing,
+    and `get`, `put`, `copy` and `mv` if a path is not a file. To create a file by contacting only its replicas, use
+    `open`, `pipe`, `put_file`, `cp_file`, or a target that ends in a slash.
+
+    Overlapping calls on a file from `fs.open` run one at a time. A wrapper around it, such as `gzip.open` or the text
+    mode of `fsspec.open`, has a buffer of its own, which can lose or repeat data if threads share it: use
+    `fs.open(path, "w", compression=...)` instead. At exit, a call raises `OSError` (EBUSY) if a daemon thread stays in
+    another for over a second.
+
+    A signal handler may use a file, except under gevent. It must not wait for another thread that uses one, because it
+    may have interrupted the call that this thread is waiting for.
+
+    If a file and a directory have the same name, a transfer applies to the file, unless it is recursive or the name
+    ends in a slash.
+
+    If a file's `with` block fails after the file was closed, the file remains stored, and a warning is logged.
+
+    Most of fsspec's calls fail in a process that gevent has patched, as with its other asynchronous file systems. The
+    nodes delete the unfinished upload of a killed writer after an hour, so a writer that is suspended for longer gets
+    an error.
+
     Args:
         connect: node addresses, or a directory for local mode. Defaults to AGI_DHT_CONNECT.
         identity: the client's certificate file. Defaults to AGI_DHT_IDENTITY, or else to your personal one.

@@ -50,6 +50,8 @@ class DHTSaver(KeepsValues, PostgresCalls, BaseCheckpointSaver[str]):
     InvalidRequest if the history of a delta channel is gone. If a saver without a TTL continues a thread, the thread no
     longer expires.
 
+    If `prune` is interrupted, call it again.
+
     Args:
         client: a connected client, or None to use AGI_DHT_CONNECT (docs/integrations.md).
         prefix: the prefix of all keys.
