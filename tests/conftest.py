@@ -17,7 +17,7 @@ from hypothesis import strategies as st
 from temporary_home import use_temporary_home
 
 from agi.core.dht import system
-from agi.core.dht.protocol.invariants import observe_violations
+from agi.core.dht.protocol.invariants import observe_violations, violations
 
 SYSTEMS = {"linux": ("Linux",), "posix": ("Linux", "macOS"), "root": ("Linux",)}
 """The systems on which the tests with each marker run."""
@@ -122,6 +122,7 @@ def _no_violations(request):
     # Only the text is kept. A traceback would keep a simulation's unclosed clients alive, to warn in a later test.
     with observe_violations(lambda violation: found.append(str(violation))):
         yield
+    violations.clear()  # Otherwise the nodes of later tests would report them.
     assert not found or any(map(request.node.get_closest_marker, ("violates", "mutation"))), found[0]
 
 

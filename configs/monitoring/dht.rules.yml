@@ -36,6 +36,17 @@ groups:
           action: >-
             Check the node's disk or its Redis server. Its log shows what failed.
           runbook: *runbook
+      - alert: DhtSafetyRuleViolated
+        # It fires until the node restarts, because a background task stays off until then.
+        expr: dht_invariant_violations_total > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "a safety check has failed on {{ $labels.instance }}"
+          action: >-
+            This is a bug. The node refused the step that would have broken the rule, and may have stopped a background
+            task. `agi-dht status` names the rule. Save the node's log, which has `invariant_violated`, for a bug
+            report, and restart the node.
+          runbook: *runbook
       - alert: DhtWritesStalled
         # The gauge is a duration already, so the rule needs no `for`.
         expr: dht_write_stall_seconds > 15

@@ -11,6 +11,7 @@ tests:
       - {series: 'dht_joining{job="dht",instance="new"}', values: '1x320 0x99'}
       - {series: 'dht_store_up{job="dht",instance="a"}', values: '1x420'}
       - {series: 'dht_write_stall_seconds{job="dht",instance="a"}', values: '0 6 0x418'}
+      - {series: 'dht_invariant_violations_total{job="dht",instance="a"}', values: '0x420'}
       - {series: 'dht_members{job="dht",instance="a",status="alive"}', values: '3x420'}
       - {series: 'dht_failures_tolerated{job="dht",instance="a"}', values: '1x420'}
       - {series: 'dht_replication_lag_seconds{job="dht",instance="a"}', values: '0 2 0 1x417'}
@@ -292,3 +293,17 @@ tests:
       - eval_time: 6m
         alertname: DhtFilesLow
         exp_alerts: [{exp_labels: {severity: warning, job: dht, instance: a}, exp_annotations: {summary: a is using 90% of its file descriptors, runbook: *runbook}}]
+
+  - name: one failed safety check alerts until the node restarts
+    interval: 1m
+    input_series:
+      - {series: 'dht_invariant_violations_total{job="dht",instance="a"}', values: '0 1x120 0x5'}
+    alert_rule_test:
+      - eval_time: 1m
+        alertname: DhtSafetyRuleViolated
+        exp_alerts: &violated [{exp_labels: {severity: critical, job: dht, instance: a}, exp_annotations: {summary: a safety check has failed on a, runbook: *runbook}}]
+      - eval_time: 2h
+        alertname: DhtSafetyRuleViolated
+        exp_alerts: *violated
+      - eval_time: 125m
+        alertname: DhtSafetyRuleViolated

@@ -434,6 +434,8 @@ class NodeStatus(TypedDict, total=False):
     security: SecurityStatus
     audit_trouble: str
     """What is wrong with the audit log, or empty."""
+    violations: dict[str, int]
+    """The run-time safety checks that have failed since it started, as counts by rule. Each is a bug."""
     faster: FastTransports
     hints: dict[str, int]
     """The number of pending hints, by the node that they are for."""
@@ -504,6 +506,7 @@ class NodeStatistics(TypedDict, total=False):
     """Up to 16 reasons why the cluster is under-replicated."""
     missing_more: int
     """The number of further reasons."""
+    violations: dict[str, int]
     failures_tolerated: int
     """How many more members can fail before some keys lose their quorum."""
     hosts: HostTolerance

@@ -15,6 +15,7 @@ from agi.core.dht import system
 from agi.core.dht.node.components import NodeComponents
 from agi.core.dht.node.replication_status import lag_s, under_replication_reasons, without_quorum
 from agi.core.dht.observability.metrics import LATENCY_BUCKETS_S
+from agi.core.dht.protocol.invariants import violations
 from agi.core.dht.results import NodeStatistics, RecentLoad
 from agi.core.dht.runtime.version import program_version
 
@@ -90,6 +91,7 @@ class NodeStats:
             "serves": not node.write_trouble,
             "missing": reasons[:REASONS_MAX],
             "missing_more": max(0, len(reasons) - REASONS_MAX),
+            "violations": dict(violations),
             "failures_tolerated": node.failures_tolerated,
             "hosts": node.host_tolerance(),
             "replicas": topology.replica_count if topology is not None else 0,

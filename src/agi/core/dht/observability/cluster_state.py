@@ -180,6 +180,9 @@ class ClusterState:
 
     @property
     def verdict(self) -> Headline:
+        return _with_violations(self._fault_tolerance(), _violating(self._states))
+
+    def _fault_tolerance(self) -> Headline:
         if self._is_healthy_local_store:
             return Headline("Healthy: a local-mode store, with one copy of each key.", "good")
         if self.tolerated is None:
@@ -266,6 +269,7 @@ class ClusterState:
                 yield "the cluster is under-replicated:"
             yield from reasons
 
+        yield from violation_warnings(self._states)
         for node in self.nodes:
             yield from (line for line in self._troubles(node) if line not in reasons)
             for peer, link in sorted(node["peers"].items()) if node["reachable"] else ():
@@ -284,6 +288,7 @@ class ClusterState:
 
     def advice(self) -> Iterator[str]:
         """Yields warnings and suggested actions for an operator."""
+        yield from violation_warnings(self._states)
         if self._down:
             states = {self._gone(node) for node in self._down.values()}
             state = states.pop() if len(states) == 1 else status_word(MemberStatus.DEAD)
@@ -568,6 +573,24 @@ def damage(states: Answers) -> list[str]:
     return lines
 
 
+def violation_warnings(states: Answers) -> Iterator[str]:
+    """Yields a line for each node at which a run-time safety check has failed."""
+    for name in _violating(states):
+        rules = ", ".join(sorted(states[name]["violations"]))
+        yield (
+            f"{name} refused to violate safety rules ({rules}), and may have stopped background work. This is a bug: "
+            "keep its log for a report, and restart it"
+        )
+
+
+def _violating(states: Answers) -> list[str]:
+    return sorted(name for name, state in states.items() if state.get("violations"))
+
+
+def _with_violations(health: Headline, nodes: Sequence[str]) -> Headline:
+    return Headline(f"A safety check has failed on {', '.join(nodes)}. {health.text}", "bad") if nodes else health
+
+
 def backlog_warnings(states: Answers) -> list[str]:
     """Returns a line for each way in which garbage collection or other background work has fallen behind."""
     nodes = {name: state["reclaim"] for name, state in sorted(states.items()) if state.get("reclaim")}
@@ -627,6 +650,7 @@ def summarize(members: Sequence[Mapping[str, Any]], answers: Answers) -> dict[st
     return {
         "whole": not reasons and bool(telling),
         "missing": reasons,
+        "violating": _violating(answers),
         "failures_tolerated": min((answer["failures_tolerated"] for answer in ready), default=None),
         "host_failures_tolerated": min((each["tolerated"] for each in hosts), default=None),
         "can_spread": any(each["can_spread"] for each in hosts),
@@ -650,7 +674,8 @@ def verdict_of(summary: Mapping[str, Any]) -> Headline:
         return Headline("No node answers, so the cluster's state is unknown.", "bad")
     cut_off = summary["without_quorum"] > 0
     hosts = summary.get("host_failures_tolerated")
-    return verdict(copies=copies, factor=factor, tolerated=tolerated, whole=whole, cut_off=cut_off, hosts=hosts)
+    health = verdict(copies=copies, factor=factor, tolerated=tolerated, whole=whole, cut_off=cut_off, hosts=hosts)
+    return _with_violations(health, summary["violating"])
 
 
 def headline(summary: Mapping[str, Any]) -> str:
@@ -681,7 +706,8 @@ def _reasons(answers: Answers) -> list[str]:
 
 
 def reasons_for_people(answers: Answers) -> list[str]:
-    """Like the "missing" of `summarize`, but a node that its peers have lost gets one line."""
+    """Like the "missing" of `summarize`, but a node that its peers have lost gets one line. Failed safety checks come
+    first."""
     silent = [name for name, answer in answers.items() if "error" in answer]
     reported = {reason for answer in answers.values() for reason in answer.get("missing", ())}
     implied = {reason for reason in reported if _follows_from_outage(reason, silent)}
@@ -693,7 +719,7 @@ def reasons_for_people(answers: Answers) -> list[str]:
             condensed[name] = {"error": next((state for state in states if state in reported), answer["error"])}
         else:
             condensed[name] = {**answer, "missing": [each for each in answer.get("missing", ()) if each not in implied]}
-    return _reasons(condensed)
+    return [*violation_warnings(answers), *_reasons(condensed)]
 
 
 def _follows_from_outage(reason: str, silent: Collection[str]) -> bool:

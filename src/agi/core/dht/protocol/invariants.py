@@ -6,7 +6,8 @@
 Unlike `assert`, this also runs under `python -O`. Check before anything is written or sent, and once per batch where
 possible. A violation is always a bug in this node: bad input from a peer or a client gets an ordinary error instead.
 
-The node keeps running, because the same bug would otherwise stop every replica. The operation fails or times out.
+The node keeps running, because the same bug would otherwise stop every replica. The operation fails or times out,
+and a background task ends.
 """
 
 from __future__ import annotations
@@ -50,6 +51,13 @@ def violated(rule: str, detail: str) -> NoReturn:
     for observer in _observers:
         observer(violation)
     raise violation
+
+
+def is_violation(error: BaseException) -> bool:
+    """Whether an error is a violation, or a task group's failure that consists only of violations."""
+    if isinstance(error, BaseExceptionGroup):
+        return all(map(is_violation, error.exceptions))
+    return isinstance(error, InvariantViolation)
 
 
 @contextmanager

@@ -54,8 +54,8 @@ def status() -> None:
     A key count marked ~ or "about" is an estimate that includes deleted keys. "hints" counts the writes that the node
     holds for replicas that missed them. "repaired" is the time since the node last completed anti-entropy repair with
     all its peers. "tombstones" counts deleted and expired keys that still use space, and first appears about a minute
-    after startup. "boot" counts the node's starts. "-" or an empty cell means unknown. Further lines report garbage
-    collection that has stopped or is behind, and background work that is an hour overdue.
+    after startup. "boot" counts the node's starts. "-" or an empty cell means unknown. Further lines report failed
+    safety checks, garbage collection that has stopped or is behind, and background work that is an hour overdue.
 
     --json prints {"ready", "cluster", "epoch", "failures_tolerated": negative if some keys have no quorum now, null
     before the cluster has formed, "host_failures_tolerated", "missing": [reasons for under-replication], "unchecked":
@@ -65,7 +65,7 @@ def status() -> None:
     or required, "exposed": whether unauthenticated remote clients can use the node, "plaintext_connections": those that
     only optional TLS admits, "certificate_until", "authority_until": Unix time in seconds or null}, "faster":
     {"shared_memory": {"open", "values": served to local clients}, "ucx": {"open", "bytes": sent and received}}, each
-    only if enabled, "audit_trouble", "keys", "keys_exact",
+    only if enabled, "audit_trouble", "violations": {safety rule: failed checks}, "keys", "keys_exact",
     "bytes", "generation", "epoch", "boot", "hints": {node id: hints stored for it}, "hints_lost": {node id: dropped
     hints that it has not been notified of}, "repair": {"last_round_s", "unknown_ranges", "pending_keys", "checked",
     "not_compared": [node ids], "progress": {"peer", "done": 0 to 1, "keys", "steps", "left_s"} during a long repair,

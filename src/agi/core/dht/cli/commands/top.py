@@ -65,6 +65,7 @@ def top(once: bool, interval: float, sort: str) -> None:
     terminal, and on Windows, each refresh prints one line.
 
     --json prints one document per refresh: {"whole", "missing": [reasons], "failures_tolerated",
+    "violating": [nodes at which a safety check has failed],
     "host_failures_tolerated": null unless nodes share hosts, "can_spread", "lag_s", "reads_s", "writes_s",
     "read_keys_s", "write_keys_s", "failed_s", "read_p50_ms", "read_p99_ms", "write_p50_ms", "write_p99_ms",
     "unanswered": [nodes that these figures lack], "nodes": [{"node_id", "address", "state", "error", "operations_s",
