@@ -113,13 +113,13 @@ class DamagedStore(SimStore, TableFiles):
     def headers(self, keys: Sequence[bytes]) -> list[bytes | None]:
         return self.read(keys)
 
-    def write(self, batch: RecordBatch) -> None:
+    def _write(self, batch: RecordBatch) -> None:
         damage = self._damage
         on_purge = self._disk.on_purge
         if not damage.records.keys().isdisjoint(batch.purges):  # No watermark has to allow giving up such a record.
             self._disk.on_purge = None
         try:
-            super().write(batch)
+            super()._write(batch)
         finally:
             self._disk.on_purge = on_purge
         for key in (*batch.records, *batch.purges):
@@ -190,6 +190,7 @@ class DamagedStore(SimStore, TableFiles):
                 self._damage.records |= dict.fromkeys(sorted(block.keys), Flaw.LOST)
                 self._damage.cached -= block.keys
                 self._damage.blocks.pop(table, None)
+                self.on_reopened()
                 for key in sorted(block.keys & known):
                     hooks.on_lost(self._token_of(key))
             del self.damaged[table]

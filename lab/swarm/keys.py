@@ -161,6 +161,14 @@ async def iterate(caller: Caller) -> None:
     world.check_read(by, dict(found), covered, began)
 
 
+async def count(caller: Caller) -> None:
+    prefix = caller.prefix()
+    began = caller.world.now()
+    level = caller.rng.choice((None, None, "all"))
+    found = await caller.client.count_keys(prefix, consistency=level, timeout=5 * caller.timeout)
+    caller.world.check_count(f"count_keys {prefix} {level}", found, prefix, began)
+
+
 # --- consensus
 
 

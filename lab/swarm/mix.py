@@ -22,7 +22,7 @@ WRITERS: tuple[Family, ...] = (
 )
 READERS: tuple[Family, ...] = (
     (keys.get, keys.get_many, keys.get_entries),
-    (keys.scan, keys.iterate),
+    (keys.scan, keys.iterate, keys.count),
     (keys.watch, keys.copy, keys.cache),
 )
 """The calls that write, and that only read, the shared keys."""
@@ -87,6 +87,7 @@ WAITING = tuple(kind for kind in KINDS if kind in WAITS)
 AT_REST = (
     features.put_fresh,
     keys.iterate,
+    keys.count,
     keys.get_many,
     keys.copy,
     features.transfer,

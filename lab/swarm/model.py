@@ -55,11 +55,18 @@ class KeyHistory:
         return self.latest[bisect_left(self.acknowledged_at, began) - 1]
 
     def allows(self, value: bytes | None, began: float) -> bool:
-        floor = self.floor(began)
         if value is None:
+            floor = self.floor(began)
             return any(write.ended >= floor.began for write in reversed(self.absences))
         write = self.values.get(label(value))
-        if write is None or write.ended == -math.inf:
+        return write is not None and self._is_visible(write, began)
+
+    def may_exist(self, began: float) -> bool:
+        return any(self._is_visible(write, began) for write in self.values.values())
+
+    def _is_visible(self, write: ModelWrite, began: float) -> bool:
+        floor = self.floor(began)
+        if write.ended == -math.inf:
             return False
         # delete_prefix skips a value that has expired by its coordinator's clock, but may still be live by another.
         return write.ended >= floor.began or (write.expires and floor.by == "delete_prefix")
@@ -152,6 +159,14 @@ class World:
         """Checks a read that returned only which of `keys` exist."""
         present = set(found)
         self.check_read(by, {}, (key for key in keys if key not in present), began)
+
+    def check_count(self, by: str, found: int, prefix: str, began: float) -> None:
+        """Checks that some listing that began at this time could have had this many keys."""
+        histories = [self._histories[key] for key in self.under(prefix)]
+        least = sum(not history.allows(None, began) for history in histories)
+        most = sum(history.may_exist(began) for history in histories)
+        if not least <= found <= most:
+            self.find("model", f"{by} at {began:.4f}..{self.now():.4f} must be {least} to {most}; got {found}")
 
     def check_listing(self, by: str, keys: list[str], prefix: str, limit: float, *, reverse: bool) -> list[str]:
         """Checks the order and bounds of a listing, and returns the keys that it covers."""

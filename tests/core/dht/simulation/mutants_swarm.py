@@ -1,4 +1,4 @@
-"""The swarm's mutants. Those in MUTANTS restore bugs of released versions, which only a mix of features exposes."""
+"""The swarm's mutants. Those in MUTANTS, mostly bugs of released versions, take a mix of features to expose."""
 
 from __future__ import annotations
 
@@ -17,6 +17,7 @@ from agi.core.dht.repair.restore import Restorer
 from agi.core.dht.replica import live_scan
 from agi.core.dht.replica.committer import Committer
 from agi.core.dht.replica.identity import Ledger
+from agi.core.dht.replica.tallies import Tallies
 from agi.core.dht.transactions.key_locks import KeyLocks
 from agi.core.dht.watch import reassembly
 from lab.swarm import features, incidents, keys
@@ -64,7 +65,13 @@ def roles_assumed_current():
     return mock.patch.object(RoleTable, "_is_current", lambda self: True)
 
 
+def stale_tallies():
+    """N2: a write leaves the cached count of its range."""
+    return mock.patch.object(Tallies, "_note_write", lambda self, batch: None)
+
+
 MUTANTS = {
+    stale_tallies: (keys.count, keys.put, keys.delete),
     parked_while_idle: (keys.scan, keys.delete, keys.put),
     intents_skipped_by_scans: (keys.scan, keys.transact),
     denied_lock_counts: (features.transfer,),

@@ -107,7 +107,7 @@ class ClusterBackend(StorageBackend):
         return [copy_of(entry) for entry in await self._client.scan(prefix, limit)]
 
     async def count(self) -> int:
-        return sum([1 async for _ in self._client.iterate_keys("")])
+        return await self._client.count_keys()
 
     async def pages(self, size: int) -> AsyncIterator[list[DHTEntry]]:
         """Yields the application's entries. Chunks, locks and queues work only in the cluster that has made them."""

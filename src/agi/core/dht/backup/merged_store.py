@@ -38,7 +38,7 @@ class MergedStore(MemoryStore):
         self._snapshot = snapshot
         self._explaining_errors = explaining_errors
 
-    def write(self, batch: RecordBatch) -> None:
+    def _write(self, batch: RecordBatch) -> None:
         self._records.update(batch.records)
 
     def read(self, keys: Sequence[bytes]) -> list[bytes | None]:

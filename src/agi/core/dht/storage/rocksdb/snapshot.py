@@ -165,7 +165,7 @@ class SnapshotStore(UnreplicatedStore):
 
     # --- the overlay
 
-    def write(self, batch: RecordBatch) -> None:
+    def _write(self, batch: RecordBatch) -> None:
         self._records.update(batch.records)  # The acceptor keeps its promises in memory anyway.
 
     def _overlaid(self, keys: Sequence[bytes], found: list[bytes | None]) -> list[bytes | None]:

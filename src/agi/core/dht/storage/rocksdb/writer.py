@@ -48,6 +48,7 @@ class _Store(Protocol):
 
     large_bytes: int
     on_writes_lost: Callable[[], None]
+    on_reopened: Callable[[], None]
 
 
 class RecordWriter(EngineObserver):
@@ -196,6 +197,7 @@ class RecordWriter(EngineObserver):
 
     def on_reopened(self, engine: Engine) -> None:
         """Rewrites the unsynced batches that the WAL has lost. Raises StorageError."""
+        self._store.on_reopened()
         unsynced = self._syncer.unsynced
         if unsynced.discarded:
             _log.error("unsynced_writes_lost", batches=unsynced.discarded, folder=str(self._supervisor.directory))
