@@ -175,9 +175,9 @@ dht:
     # reported in the startup message on stdout. (integer, 0 to 65535)
     port: 7000
 
-    # The Unix socket for the native protocol, used by local clients and by nodes that advertise the same host. With
-    # one caller it is about 15 % faster. auto: a socket in a per-user temporary directory. Empty: no socket, unless
-    # the Redis port needs one for its users. (auto, a path of at most 100 bytes, or empty)
+    # The Unix socket for the native protocol, used by local clients and by nodes that advertise the same host. It is
+    # faster than TCP. auto: a socket in a per-user temporary directory. Empty: no socket, unless the Redis port needs
+    # one for its users. (auto, a path of at most 100 bytes, or empty)
     unix_socket: auto
 
     # The default request timeout, including retries. (integer, 10 to 600000) [ms]

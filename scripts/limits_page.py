@@ -177,7 +177,7 @@ A queue can be of any length. Each is coordinated through one key, so use severa
 | Size of a string | just under {size(parser.REQUEST_BYTES_MAX)}; {size(types.VALUE_BYTES_MAX)} for `BITOP` and commands that modify part of it, such as `APPEND`, `SETRANGE` and `SETBIT` | `ERR` |
 | Size of a request | {size(parser.REQUEST_BYTES_MAX)}, and {parser.WORDS_MAX:,} arguments | `ERR` |
 | Size of a collection | none; {size(types.VALUE_BYTES_MAX)} if its key exceeds 962 bytes, counting `:` and `%` as three | `ERR` |
-| Data that a command rewrites in a large hash or set | about {size(tree.NODE_BYTES)} per changed member, or the whole collection if that is less. At 1,000 fields of 100 bytes per `HSET`, filling a hash writes 6 MB of tree nodes for 10,000 fields. For 100,000 it writes 260 MB, in 40 to 60 times the CPU time | nothing fails. Larger commands cost less: 64 MB for those 100,000 fields, at 10,000 per `HSET` |
+| Data that a command rewrites in a large hash or set | about {size(tree.NODE_BYTES)} per changed member, or the whole collection if that is less | nothing fails. Fill a large collection with few, large commands |
 | Size of a member, or of a pub/sub message | just under {size(pubsub.MESSAGE_BYTES_MAX)} | `ERR` |
 | Time to live | {executor.TTL_MS_MAX / YEAR_MS:.0f} years | it is shortened to that |
 | List or stream in `RENAME`, `MOVE` and `COPY` | {size(chunked_list.CHUNKS_BYTES_MAX)} | `ERR` |
@@ -222,7 +222,7 @@ A queue can be of any length. Each is coordinated through one key, so use severa
 
 | resource | limit | when exceeded |
 |---|---|---|
-| Accepted links | half of the process's open files (it asks for {limits.OPEN_FILES:,}), and one per 64 KiB of its memory limit above 96 MiB, but at least 512. Peers and `agi-dht status` have links beyond that. Tested with 1,000 clients | `Overloaded` |
+| Accepted links | Half of the process's limit of open files, which the node tries to raise to {limits.OPEN_FILES:,}. Its memory limit allows one link for each 64 KiB above 96 MiB, but at least 512. The lower number applies. Peers and `agi-dht status` have links beyond that. Tested with 1,000 clients | `Overloaded` |
 | gRPC connections | {descriptors.DESCRIPTORS_PER_GRPC_CONNECTION} open files each, until they and the links use {descriptors.GRPC_BUDGET_FRACTION:.1%} of that half: {int(limits.OPEN_FILES // 2 * descriptors.GRPC_BUDGET_FRACTION // descriptors.DESCRIPTORS_PER_GRPC_CONNECTION):,} with the default. Tested with 2,900 | the connection is closed, and the node logs `link_refused` |
 | Time until a new native link sends its handshake | {base.HELLO_TIMEOUT_S:g} s | the link is closed |
 | Partial handshakes of all new links | {size(native.HELLOS_BYTES_MAX)} | the link is closed |

@@ -18,8 +18,6 @@ from waiting import HANG_S
 from agi.core.dht import config as config_module
 from agi.core.dht import system
 from agi.core.dht.config import ENVIRONMENT, KNOBS, Config, NodeConfig, RingConfig, load_config
-from agi.core.dht.config import __main__ as reference
-from agi.core.dht.config.tuning import CASES, COMMON
 from agi.core.dht.errors import ConfigError
 from agi.core.dht.ring import Ring
 from agi.core.dht.transport.handshake import new_hello
@@ -661,21 +659,6 @@ def test_the_example_has_every_setting_with_its_default() -> None:
         for name, value in (settings or {}).items():
             key = f"dht.{group}.{name}"
             assert load_config(None, {}, {key: value}).value(key) == Config().value(key)
-
-
-def test_reference_gives_a_use_case_for_each_uncommon_setting() -> None:
-    assert sorted([*COMMON, *CASES]) == sorted(key.partition(".")[2] for key in KNOBS)
-    assert len(COMMON) <= 12
-
-
-def test_the_generator_says_where_a_setting_is_missing(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.delitem(CASES, "node.weight")
-    with pytest.raises(SystemExit, match=r"CASES in config/tuning\.py must .* it lacks node\.weight$"):
-        reference.docs()
-    monkeypatch.setitem(CASES, "node.weight", "Back again.")
-    monkeypatch.setitem(CASES, "node.wieght", "A typo.")
-    with pytest.raises(SystemExit, match=r"only settings that exist; got node\.wieght$"):
-        reference.docs()
 
 
 def test_reference_explains_the_trade_off_of_every_numeric_setting() -> None:

@@ -9,14 +9,27 @@ from itertools import groupby
 
 from agi.core.dht.config.field_types import Knob
 from agi.core.dht.config.settings import KNOBS, ROOT, Config, as_text
-from agi.core.dht.config.tuning import CASES, COMMON
 
+COMMON = (
+    "cluster.bootstrap_nodes",
+    "cluster.name",
+    "node.id",
+    "node.zone",
+    "network.host",
+    "network.port",
+    "replication.factor",
+    "storage.backend",
+    "storage.path",
+    "storage.wal_sync",
+    "security.certs",
+    "audit.level",
+)
 _HEAD = """\
 # Configuration
 
 Generated from `config/schema.py` by `make generate`; do not edit.
 
-Most deployments need only these settings. The rest are [for tuning](#for-tuning).
+Most deployments need only these settings. The defaults of the others suit most clusters.
 """
 _RULES = """\
 ## Where settings come from
@@ -57,11 +70,6 @@ one, and its log says so. For other settings an empty variable is treated as uns
 - `health.probe_timeout_ms` must be at most half of `health.heartbeat_interval_ms`. `auto` uses the preset's value.
 - `storage.backend: redis` needs `storage.redis_url`.
 """
-_TUNING = """\
-## For tuning
-
-The defaults suit most clusters. Change a setting only if you see the symptom beside it.
-"""
 
 
 def _groups() -> Iterator[tuple[str, str, list[tuple[str, Knob]]]]:
@@ -96,24 +104,17 @@ def _default_with_unit(setting: str) -> str:
     return f"`{default}` ({unit})" if unit else f"`{default}`"
 
 
-def _tables() -> list[str]:
-    """Returns the tables of common and tuning settings. Exits if config/tuning.py is out of date."""
+def _introduction() -> list[str]:
     settings = {key.partition(".")[2]: row for key, row in KNOBS.items()}
-    if missing := [setting for setting in settings if setting not in (*COMMON, *CASES)]:
-        raise SystemExit(f"CASES in config/tuning.py must cover each setting; it lacks {', '.join(missing)}")
-    if unknown := [setting for setting in (*COMMON, *CASES) if setting not in settings]:
-        raise SystemExit(f"config/tuning.py must list only settings that exist; got {', '.join(unknown)}")
     lines = [_HEAD, "| setting | default | meaning |", "|---|---|---|"]
     for setting in COMMON:
         meaning = settings[setting].doc.partition(". ")[0].rstrip(".")
         lines.append(f"| {_link(setting)} | {_default_with_unit(setting)} | {meaning}. |")
-    lines += ["", _RULES, _TUNING, "| setting | change it when |", "|---|---|"]
-    lines += [f"| {_link(setting)} | {CASES[setting]} |" for setting in settings if setting not in COMMON]
-    return [*lines, ""]
+    return [*lines, "", _RULES]
 
 
 def docs() -> str:
-    lines = _tables()
+    lines = _introduction()
     for group, description, rows in _groups():
         lines += [f"## {ROOT}.{group}", "", *textwrap.wrap(description, 118, break_on_hyphens=False), ""]
         for name, row in rows:
