@@ -88,7 +88,8 @@ class StoppedStore:
             except StorageError as error:
                 damaged[directory.name] = error.message
 
-        topology = self._newest_topology([node for _, node in found.values()], damaged)
+        nodes = [node for _, node in found.values()]
+        topology = self._newest_topology(nodes, damaged)
         readers = {}
         for reader, node in found.values():
             member = topology.by_id.get(node.node_id)
@@ -98,11 +99,14 @@ class StoppedStore:
                 raise FolderUnusable(f"a restore into {self._path} has not finished: run it again")
             if node.is_damaged:
                 damaged[node.node_id] = "it has lost records, which were not repaired yet"
+            elif any(map(node.is_older_than_known_by, nodes)):
+                damaged[node.node_id] = "it is an older copy of the node's directory"
             else:
                 readers[node.node_id] = reader
         self._check_quorum(topology, readers, damaged)
 
-        taken_ms = max(node.stored_ms for _, node in found.values())
+        # A node first stores the time after it has run for some seconds.
+        taken_ms = max(node.stored_ms for node in nodes) or max(map(_modified_ms, found))
         info = SnapshotInfo(self._name(topology, taken_ms), taken_ms, topology.packed, sorted(readers))
         return OpenSnapshot(info, readers, damaged)
 
@@ -130,6 +134,11 @@ class StoppedStore:
         """Returns a snapshot's name that lasts until a node starts, so that an interrupted restore can be repeated."""
         digest = xxhash.xxh32_hexdigest(repr([topology.digest, *self._states.values()]).encode())
         return f"{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime(taken_ms // 1000))}-{digest}"
+
+
+def _modified_ms(directory: Path) -> int:
+    with file_errors(f"cannot read {directory}"):
+        return manifest_of(directory).stat().st_mtime_ns // 1_000_000
 
 
 def _state_of(directory: Path) -> object:
