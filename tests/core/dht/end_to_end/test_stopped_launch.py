@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import pickle
 import random
 import re
 import shutil
@@ -203,6 +204,24 @@ def test_every_feature_reads_and_nothing_writes(store, capfd):
     assert files_of(store) == before
     for command in "put k v", "delete k", "status":
         assert main([*command.split(), "--connect", str(store)]) == FolderUnusable.exit_code
+
+
+def test_a_copy_of_a_reader_works_as_in_a_worker_process(store):
+    with SyncDHTClient.open(store, read_only=True) as client, pickle.loads(pickle.dumps(client)) as copy:
+        assert copy.get("k7") == b"7"
+
+
+def test_a_library_that_cannot_ask_for_read_only_reads_until_the_next_launch(store):
+    before = files_of(store)
+    with SyncDHTClient.open(store) as client:
+        assert client.get("k7") == b"7"
+        with pytest.raises(ReadOnly, match="agi-dht launch --path"):
+            client.put("k7", b"")
+        assert files_of(store) == before
+        done = run(store.parent, "agi-dht", "launch", "--path", "store", "--", "agi-dht", "put", "k7", "new")
+        assert done.returncode == 0, done.stdout
+        with pytest.raises(FolderUnusable, match="open it again"):
+            client.get("k7")
 
 
 def lose(directory):

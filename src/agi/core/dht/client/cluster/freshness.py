@@ -8,13 +8,15 @@ from collections.abc import Callable
 from pathlib import Path
 
 from agi.core.dht.errors import DHTError, FolderUnusable
+from agi.core.dht.storage.directory_kinds import LAUNCHED_NODE_PREFIX
 
 CHECK_S = 0.05
 """Calls look at the files at most this often, because many ranks may share one metadata server."""
 POLL_S = 1.0
 """How often the files are checked for the sake of watches, which make no calls."""
-_CHANGING_FILES = "CURRENT", "MANIFEST-*", "[0-9]*.log"
-"""Every write changes one of RocksDB's current logs, and every opening for writes replaces CURRENT."""
+_CHANGING_FILES = "CURRENT", "MANIFEST-*", "[0-9]*.log", f"{LAUNCHED_NODE_PREFIX}*/CURRENT"
+"""Every write changes one of RocksDB's current logs, and every opening for writes replaces CURRENT. The latter suffices
+for a launch, which is read only while it is stopped."""
 
 
 class Freshness:
