@@ -24,6 +24,7 @@ from agi.core.dht.node.lifecycle.process import ShutdownRequests, keep_running
 from agi.core.dht.replica.identity import Ledger
 from agi.core.dht.ring import token_bytes
 from agi.core.dht.ring.topology import Member, Topology
+from agi.core.dht.storage.directory_kinds import is_launch
 from agi.core.dht.storage.rocksdb.store import RocksStore
 
 pytestmark = pytest.mark.linux
@@ -32,9 +33,9 @@ DELETED = "deleted"
 
 TABLE = """
 kind       alone  open   read   peers  per-host join   replace launch hash    factor restore-folder into
-restored   ALL    ALL    ALL    alone  alone    empty  empty   serve  connect ALL    serve          new
-voted      ALL    ALL    ALL    alone  alone    empty  empty   serve  connect ALL    serve          new
-local      ALL    ALL    ALL    alone  alone    alone  alone   serve  set     set    ALL            new
+restored   ALL    ALL    ALL    alone  alone    empty  empty   copy   connect ALL    serve          new
+voted      ALL    ALL    ALL    alone  alone    empty  empty   copy   connect ALL    serve          new
+local      ALL    ALL    ALL    alone  alone    alone  alone   copy   set     set    ALL            new
 member     start  serve  serve  start  start    start  start   serve  set     set    peers          new
 prepared   peers  peers  peers  copies copies   empty  empty   serve  peers   peers  peers          new
 unfinished rerun  rerun  rerun  alone  alone    alone  alone   serve  set     set    rerun          new
@@ -43,13 +44,14 @@ moving     into   into   into   into   into     into   into    into   into    in
 beside     into   into   into   into   into     into   into    into   into    into   into           ALL
 staging    into   into   into   into   into     into   into    into   into    into   into           new
 backup     into   into   into   into   into     into   into    into   into    into   into           new
-launched   launch launch launch launch launch   launch launch  ALL    launch  launch launch         new
+launched   launch ALL    ALL    launch launch   launch launch  ALL    launch  launch launch         new
 """
 """Rows are kinds of directory (`directories`), columns are uses (`Operator`), and cells are ALL or `ADVICE`."""
 ADVICE = {
     "alone": "`agi-dht serve` without --peers",
     "connect": "`agi-dht restore BACKUP --connect`",
     "copies": "run `agi-dht restore-folder` on the copied directory",
+    "copy": " -- agi-dht restore ",
     "empty": "on an empty directory",
     "into": " --into ",
     "launch": "`agi-dht launch --path",
@@ -240,6 +242,8 @@ class Operator:
         return self.peers()  # The supervisor starts each node with its siblings as peers.
 
     def open(self):
+        if is_launch(self.path):  # The client reads it without a node.
+            return self._open()
         before = {*self.path.glob("dht.*")}
         places = autostart.find_or_start_node(str(self.path))
         if min(places).startswith("unix:"):

@@ -15,11 +15,11 @@ from agi.core.dht.errors import ConfigError, FolderMismatch, StorageError
 from agi.core.dht.launch.assignment import Groups, assign, shares_a_host
 from agi.core.dht.launch.messages import LaunchCommand, MemberPlace, rank_of
 from agi.core.dht.launch.placement import grown
-from agi.core.dht.replica.identity import stored_cluster
+from agi.core.dht.replica.identity import stopped_node, stored_cluster
 from agi.core.dht.ring.topology import JOINING, Topology
 from agi.core.dht.ring.transition import majority
 from agi.core.dht.security.authority import certified_cluster
-from agi.core.dht.storage.directory_kinds import launched_nodes
+from agi.core.dht.storage.directory_kinds import has_store, is_stopped_store, launched_nodes
 
 
 class NeedsNewStore(FolderMismatch):
@@ -122,6 +122,18 @@ def _groups_of(places: Sequence[MemberPlace]) -> Groups:
     for place in places:
         groups.setdefault(place.host, []).append(place.rank)
     return groups
+
+
+def is_whole_store(path: str) -> bool:
+    """Whether this is the data directory of a cluster's only node, which a restore can copy."""
+    if not has_store(path) or not is_stopped_store(path):
+        return False
+    from agi.core.dht.storage.rocksdb.meta import read_meta  # A launch without data needs no RocksDB.
+
+    with contextlib.suppress(StorageError):  # `agi-dht serve` explains it.
+        node = stopped_node(partial(read_meta, Path(path)))
+        return node.topology is not None and len(node.topology.members) == 1 and not node.is_restoring
+    return False
 
 
 def cluster_name(command: LaunchCommand, stored: str, job: str) -> str:
