@@ -21,9 +21,9 @@ from agi.core.dht.local_mode.lock_files import holder_of
 from agi.core.dht.protocol.wire.snapshots import ReplicaSets, SnapshotInfo
 from agi.core.dht.replica.identity import StoppedNode, stopped_node
 from agi.core.dht.ring.topology import Topology
+from agi.core.dht.runtime.nfs import refresh_directory
 from agi.core.dht.storage.dir_lock import used_directories
 from agi.core.dht.storage.directory_kinds import has_store, launched_nodes
-from agi.core.dht.storage.files import refresh_directory
 from agi.core.dht.storage.rocksdb.manifest import manifest_of
 from agi.core.dht.storage.rocksdb.wal_check import wal_files
 

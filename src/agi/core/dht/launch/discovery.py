@@ -32,10 +32,11 @@ from agi.core.dht.errors import (
 from agi.core.dht.launch.signals import shielding_children
 from agi.core.dht.local_mode.lock_files import starting
 from agi.core.dht.runtime.decoders import json_decoder
+from agi.core.dht.runtime.nfs import refresh_directory
 from agi.core.dht.security.files import write_file
 from agi.core.dht.security.identity import identity_of
 from agi.core.dht.security.job_certificates import identity_for, make_shared_home, set_plaintext_nodes
-from agi.core.dht.storage.files import make_data_directory, refresh_directory, share
+from agi.core.dht.storage.files import make_data_directory, share
 from agi.core.dht.storage.host_lease import HostLease, dead_host_advice
 from agi.core.dht.types import parse_address
 

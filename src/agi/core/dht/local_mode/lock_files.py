@@ -18,8 +18,9 @@ from typing import Any
 
 from agi.core.dht import system
 from agi.core.dht.local_mode.sharing import share
+from agi.core.dht.runtime.nfs import refresh_directory
 from agi.core.dht.storage.dir_lock import is_locked
-from agi.core.dht.storage.files import is_database_file, is_system_file, refresh_directory
+from agi.core.dht.storage.files import is_database_file, is_system_file
 
 SOCKET = "dht.sock"
 LOCK = "dht.lock"

@@ -9,9 +9,10 @@ from pathlib import Path
 
 from agi.core.dht.errors import ConfigError, DHTError
 from agi.core.dht.protocol.access import ADMIN
+from agi.core.dht.runtime.nfs import refresh_directory
 from agi.core.dht.security import personal
 from agi.core.dht.security.expiry import ADMIN_RENEWAL_S
-from agi.core.dht.security.files import fingerprint, revalidate
+from agi.core.dht.security.files import fingerprint
 from agi.core.dht.security.identity import Identity, file_reader
 
 RETRY_S = 3600.0
@@ -80,6 +81,6 @@ def personal_identity() -> Identity | None:
         directory = personal.directory()
     except ConfigError:
         return None
-    revalidate(directory)
+    refresh_directory(directory)
     exists = any(os.access(directory / name, os.F_OK) for name in (f"{ADMIN}.pem", "ca.key"))
     return PersonalIdentity(directory) if exists else None
