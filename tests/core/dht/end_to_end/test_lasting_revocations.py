@@ -113,6 +113,23 @@ def test_a_node_that_missed_a_revocation_and_restarts_alone_serves_no_user(certs
         blocking_until((tmp_path / "copy/ann.revoked").exists)
 
 
+def test_the_identity_that_a_refusal_names_recovers_the_cluster(certs: Path) -> None:
+    cluster = cluster_of(3, certs)
+    with cluster as nodes:
+        assert writes_natively(cluster.addresses[2], certs / "bob.pem")
+        as_admin(cluster, "access", "revoke", "ann")
+        for i in range(3):
+            nodes.stop_node(i)
+        nodes.start_node(2)
+
+        place = "--connect", cluster.addresses[2], "--identity", certs / "admin.pem"
+        recover = "topology", "recover", "--lost", "n0,n1", "--confirm", "dht", *place
+        cli(*shlex.split(attempt(*recover).stderr.split("`")[1])[1:])
+        cli(*recover)
+        assert cli("get", "k", *place).stdout == "v"
+        assert_only_ann_is_refused(cluster, 2, certs)
+
+
 def test_an_admins_command_waits_until_a_restarted_node_has_the_roles(certs: Path) -> None:
     cluster = cluster_of(2, certs)
     with cluster as nodes:

@@ -166,7 +166,8 @@ async def test_a_connected_client_reconnects_while_its_home_hangs(is_given, is_s
     def hanging_stat(path: Path, **options: Any) -> os.stat_result:
         if path.name == "admin.pem":
             waits.append(path)
-            assert is_back.wait(HANG_S)
+            if asyncio._get_running_loop() is not None or not is_back.wait(HANG_S):
+                is_back.set()  # Or else every later call would hang too.
         return stat(path, **options)
 
     monkeypatch.setattr(Path, "stat", hanging_stat)
@@ -176,6 +177,7 @@ async def test_a_connected_client_reconnects_while_its_home_hangs(is_given, is_s
                 link.abort()
             for _ in range(20):
                 await (asyncio.to_thread(blocking.put, "k", b"v") if is_sync else client.put("k", b"v"))
+        assert not is_back.is_set(), "a call or an event loop has waited for the home"
         assert 1 <= len(waits) <= 2, "each client has at most one thread that waits"
     finally:
         is_back.set()
