@@ -4,16 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from unittest import mock
 
 import pytest
 from cluster import CLOCK, Cluster
 from coordinator.locks_support import die
 from waiting import until
 
-from agi.core.dht import ClientClosed, DHTClient, LockHeld, OutcomeUnknown
-from agi.core.dht.coordinator.locks import WAKE_S
+from agi.core.dht import ClientClosed, DHTClient, LockHeld, LockLost, OutcomeUnknown
+from agi.core.dht.coordinator.locks import FRONT, WAKE_S
 from agi.core.dht.locks.acquisition import WATCH_S_MAX
 from agi.core.dht.protocol.wire.messages import LockWait
+from agi.core.dht.runtime.tasks import cancel_all
 
 
 def waiters(cluster: Cluster) -> int:
@@ -77,6 +79,35 @@ async def test_waiters_replace_a_dead_holder_in_order() -> None:
         await asyncio.gather(*await queue_up(cluster, order, 6))
         assert order == [*range(6)]
         assert 2.9 < CLOCK.monotonic() - died < 3.3
+
+
+@pytest.mark.parametrize("turns", [5, 9, 14, 23])
+async def test_a_distant_waiter_reads_nothing_while_the_queue_moves_and_still_replaces_a_dead_holder(turns) -> None:
+    ttl = 2
+    async with Cluster(3) as cluster:
+        crowd, last = await cluster.client(), await cluster.client()
+        crashed = asyncio.get_running_loop().create_future()
+
+        async def take_turn(client: DHTClient, number: int) -> None:
+            await asyncio.sleep(0.003 * number)
+            async with client.lock("l", ttl=ttl) as lock:
+                if number == turns:
+                    crashed.set_result(lock)
+                    await asyncio.Event().wait()
+                await asyncio.sleep(0.3 * (client is crowd))
+
+        earlier = [asyncio.create_task(take_turn(crowd, number)) for number in range(turns + 2 * FRONT)]
+        with mock.patch.object(last._locks, "read_record", wraps=last._locks.read_record) as reads:
+            waiting = asyncio.create_task(take_turn(last, len(earlier)))
+            die(await crashed)
+            died = CLOCK.monotonic()
+            assert reads.call_count == 1
+        await asyncio.sleep(ttl - 0.1)
+        await cancel_all(earlier[turns + 1 :])
+        await waiting
+        assert ttl - 0.1 < CLOCK.monotonic() - died < ttl + 0.2
+        with pytest.raises(LockLost):
+            await earlier[turns]
 
 
 async def test_new_clients_learn_the_age_of_a_dead_holder_from_the_coordinator() -> None:
