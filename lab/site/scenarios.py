@@ -8,6 +8,7 @@ import shlex
 import time
 from collections.abc import Callable
 
+from agi.core.dht.node.lifecycle.local_mode import FIRST_S
 from lab.releases import ROOT
 from lab.site.guests import MOUNTS, Guest, Interpreter, Job, Site
 
@@ -191,6 +192,7 @@ def cut_off(site: Site, check: Checks) -> None:
         leaver.plug(is_plugged=True)
         site.pass_time(10)
         seen = old("stop = True; [each.join() for each in threads]; [each.close() for each in clients]; seen")
+        site.pass_time(FIRST_S + 5)  # A client may have closed while it was starting a node, which then waits for one.
         for path, before, after in zip(paths, seen, taken, strict=True):
             last = new(_increment(path))
             numbers = [each for each in (*before, *after, *last) if isinstance(each, int)]
