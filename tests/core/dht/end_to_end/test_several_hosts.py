@@ -7,6 +7,7 @@ import json
 import shlex
 import signal
 import sys
+from collections.abc import Sequence
 from contextlib import AsyncExitStack
 from pathlib import Path
 
@@ -99,14 +100,35 @@ async def test_a_client_tries_the_next_address_of_a_name_if_the_first_is_silent(
         await two.run("env", "AGI_DHT_INSECURE=1", *command)
 
 
+def remote_shell(folder: Path, machines: Sequence[Host]) -> str:
+    routes = "".join(f'*{host.name[-1]}) exec {shlex.join(host.inside())} "$@";; ' for host in machines)
+    (folder / "rsh").write_text(f"host=$1; shift; case $host in {routes}esac")
+    return f"sh {folder}/rsh"
+
+
+@pytest.mark.long
+async def test_a_stored_launch_runs_on_fewer_and_on_more_hosts(tmp_path: Path) -> None:
+    names = {**NAMES, "dht-4": f"{SUBNET}.4"}
+    async with hosts(tmp_path, 4) as machines:
+        name_all(tmp_path, names)
+        command = Path(sys.executable).with_name("agi-dht")
+        options = "--path", tmp_path / "store", "--rsh", remote_shell(tmp_path, machines)
+        program = f"{command} wait-healthy >&2 && {command} incr runs >&2 && {command} topology --json"
+        for numbers, count in ("123", 3), ("41", 3), ("4321", 4), ("213", 4):
+            listed = [f"dht-{number}" for number in numbers]
+            launch = command, "launch", "--hosts", ",".join(listed), *options
+            members = json.loads(await machines[0].run(*launch, "--", "sh", "-c", program))["members"]
+            assert len(members) == count
+            assert {member["address"].partition(":")[0] for member in members} == {names[name] for name in listed}
+        assert await machines[1].run(command, "get", "runs", "--connect", tmp_path / "store") == "4"
+
+
 async def test_a_machine_with_two_names_in_a_host_list_gets_one_node(tmp_path: Path) -> None:
     async with hosts(tmp_path, 3) as machines:
         name_all(tmp_path, NAMES)
-        routes = "".join(f'*{host.name[-1]}) exec {shlex.join(host.inside())} "$@";; ' for host in machines)
-        (tmp_path / "rsh").write_text(f"host=$1; shift; case $host in {routes}esac")
         listed = ",".join(word for name, address in NAMES.items() for word in (address, name))
         command = Path(sys.executable).with_name("agi-dht")
-        options = "--hosts", listed, "--max-hosts", 3, "--rsh", f"sh {tmp_path}/rsh"
+        options = "--hosts", listed, "--max-hosts", 3, "--rsh", remote_shell(tmp_path, machines)
         topology = json.loads(await machines[0].run(command, "launch", *options, "--", command, "topology", "--json"))
         assert sorted(member["address"].partition(":")[0] for member in topology["members"]) == [*NAMES.values()]
 
