@@ -15,10 +15,8 @@ from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
 from agi.core.dht.client import DHTClient
-from agi.core.dht.client.api.base import core_of
 from agi.core.dht.client.api.transaction_runs import UNCOMMITTED
 from agi.core.dht.client.api.transactions import Transaction, begin_bulk, read_committed
-from agi.core.dht.client.core.adapter_options import AdapterOptions
 from agi.core.dht.errors import ClockSkew, DHTError, InvalidRequest, Unavailable, VersionConflict
 from agi.core.dht.protocol.formats.record import FLAGS, HELD
 from agi.core.dht.protocol.wire.messages import Op, OpResult
@@ -82,7 +80,6 @@ class TransactionRun(ProgramsRun):
         self.pairs = sim.stream("pairs").random() < 0.4
         self.bulk = sim.stream("bulk")
         self.bulk_share = self.bulk.choice((0, 0, 0, 0.3))
-        self.links_absent_keys = sim.stream("absent keys").random() < 0.5  # As at the Redis port.
         self.fenced = sim.stream("fences").random() < 0.3
         self.holders = FencedHolders(
             lambda text: report.findings.append(Finding("fence", text)), self.counts, lambda: self.stop
@@ -95,7 +92,6 @@ class TransactionRun(ProgramsRun):
         if client is None:
             return
         rng = self.sim.stream(f"work/{host.name}/{host.incarnation}")
-        core_of(client).adapter_options = AdapterOptions(links_absent_keys=self.links_absent_keys)
         self._pause_while_locking(host, client, rng)
         async with asyncio.TaskGroup() as group:
             for _ in range(self.callers):
