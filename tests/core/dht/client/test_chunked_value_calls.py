@@ -85,11 +85,12 @@ def _reads(client: SyncDHTClient) -> None:
         assert same(client.get(KEY, fence=lock), OLD)
 
 
-@checks("scan iterate iterate_entries iterate_keys iterate_whole")
+@checks("scan iterate iterate_entries iterate_keys iterate_whole count_keys")
 def _scans(client: SyncDHTClient) -> None:
     client.put_many({"v:a": b"1", "v:z": b"2"})
     wanted = [("v:a", b"1"), (KEY, OLD), ("v:z", b"2")]
     assert same(client.scan("v:"), wanted)
+    assert client.count_keys("v:") == len(wanted)
     assert same(list(client.iterate("v:", reverse=True)), wanted[::-1])
     assert same([(entry.key, entry.value) for entry in client.iterate_entries("v:")], wanted)
     assert same([(each.entry.key, each.entry.value) for each in client.iterate_whole("v:")], wanted)
