@@ -58,7 +58,7 @@ def test_status_describes_problems_in_words(
     on_terminal(monkeypatch)
     there = {
         "ready": True, "keys": 5, "keys_exact": True, "bytes": 10, "hints": {}, "boot": 1, "epoch": 1,
-        "repair": {"last_round_s": 3.0}, "reclaim": {}, "storage": "memory",
+        "repair": {"last_round_s": 3.0}, "reclaim": {}, "storage": "memory", "serves": True,
     }  # fmt: skip
     both = {name: {"connected": True, "status": "ALIVE", "error": ""} for name in ("n1", "n2")}
     seen = {**both, "n3": {"connected": False, "status": "LEFT", "error": "refused"}}

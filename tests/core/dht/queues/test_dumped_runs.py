@@ -8,7 +8,7 @@ from unittest import mock
 import pytest
 from cluster import Cluster
 from job_graphs_support import LARGE, joining, leftovers
-from job_interface_support import echo, now, working
+from job_interface_support import echo, working
 from queue_crashes import in_virtual_time
 
 from agi.core.dht.client.api import parts
@@ -56,6 +56,7 @@ def test_a_dump_has_the_children_of_a_job_that_postpones_itself(name, is_second_
             after = await children.submit_many([b"waiting ", b"", b""])
             await after[1].resolve(b"done ")
             await after[2].resolve(LARGE)
+            found["due"] = client._core.clock.wall_ms() + 30_000
             grandchild = await children.submit(b"delayed", delay=30)
             await job.postpone(after=[*after, await children.submit(b"blocked ", after=[grandchild])])
 
@@ -65,10 +66,11 @@ def test_a_dump_has_the_children_of_a_job_that_postpones_itself(name, is_second_
         client = await cluster.client()
         await client.put_many(found["dump"])
         runs, children = client.queue("runs"), client.queue(name)
-        began = now()
         async with working(runs, joining(runs)), working(children, joining(children)):
             result = await runs.handle(key="root").result(120)
-        assert result == b"" or (result == b"waiting done " + LARGE + b"blocked delayed" and now() - began > 29)
+        if result:
+            assert result == b"waiting done " + LARGE + b"blocked delayed"
+            assert client._core.clock.wall_ms() >= found["due"]
         found["has children"] = found.get("has children") or bool(result)
 
     for count in itertools.count(1):
