@@ -17,7 +17,7 @@ from still_time import StillLoop
 from agi.core.dht import StorageFull
 from agi.core.dht.client.api.queue_store import ClientQueueStore
 from agi.core.dht.client.queues import dependencies
-from agi.core.dht.queues import gates
+from agi.core.dht.queues import blocked, gates
 from agi.core.dht.queues.keys import QueueKeys
 from agi.core.dht.queues.store import QueueStore
 from agi.core.dht.ring import token_bytes
@@ -63,10 +63,10 @@ async def test_a_status_reads_no_released_jobs_and_finds_every_blocked_one(clust
     await (await roots.take()).done()
     await asyncio.sleep(1)
     reads = []
-    for queue, blocked in ((plain, 0), (released, 3)):
+    for queue, count in ((plain, 0), (released, 3)):
         with counted() as counts:
             status = await queue.status()
-        assert (status.waiting, status.blocked) == (600, blocked)
+        assert (status.waiting, status.blocked) == (600, count)
         reads.append(counts["read"])
     assert reads[1] < reads[0] + 50
 
@@ -84,6 +84,23 @@ async def test_jobs_without_marks_are_counted_and_a_poll_corrects_the_marks(clus
     assert (await queue.status()).blocked == len(marks) == 40
     assert await queue.take(timeout=0) is None
     assert [key async for key in client.iterate_keys(keys.blocked_marks)] == marks
+
+
+@in_virtual_time()
+async def test_unmarked_jobs_are_counted_among_many_released_ones(cluster: Cluster) -> None:
+    """A store of version 0.17.0 has none of the claims, and neither has a dump."""
+    client = await cluster.client()
+    queue, roots = map(client.queue, ("jobs", "roots"))
+    first, second = await roots.submit_many([b"", b""])
+    await queue.submit_many([b""] * 40, after=[first])
+    await first.resolve()
+    await queue.submit(b"", key="370", after=[second])  # Its id sorts after the others.
+    await asyncio.sleep(1)
+    await client.delete_many([key async for key in client.iterate_keys(QueueKeys("jobs").claims)])
+    with mock.patch.object(blocked, "SAMPLED_GATES", 1):
+        assert (await queue.status()).blocked == 1
+        await (await cluster.client()).queue("jobs").submit(b"", after=[first])
+        assert (await queue.status()).blocked == 1
 
 
 @in_virtual_time()
