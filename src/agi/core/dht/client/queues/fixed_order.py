@@ -9,15 +9,22 @@ from typing import Any
 import msgspec
 
 from agi.core.dht.client.codecs import plain_encoder
-from agi.core.dht.errors import InvalidValue
+from agi.core.dht.errors import UNREADABLE, InvalidValue
 
 _SCALARS = frozenset((str, bytes, int, float, bool, type(None)))
+_encode_sorted = msgspec.msgpack.Encoder(order="deterministic").encode
+_decode = msgspec.msgpack.Decoder().decode
 
 
 def in_fixed_order(codec: object, value: object) -> bytes | None:
     """Returns bytes that serve only for a comparison, or None if the codec is of another kind."""
     if (encode := plain_encoder(codec)) is None:
         return None
+    try:  # A value that survives the round trip has no sets, and msgspec sorts its dicts much faster.
+        if _decode(encoded := _encode_sorted(value)) == value:
+            return b"\xc1\xc1" + encoded
+    except (TypeError, OverflowError, *UNREADABLE):
+        pass
     try:
         return _encoded(value, encode)
     except (InvalidValue, RecursionError):

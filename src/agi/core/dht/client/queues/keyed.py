@@ -9,7 +9,7 @@ from typing import Literal, TypeAlias
 from msgspec.structs import replace
 
 from agi.core.dht.errors import JobChanged
-from agi.core.dht.queues.digests import Inputs, digest_of
+from agi.core.dht.queues.digests import Inputs, digest_of, is_provisional, provisional
 from agi.core.dht.queues.records import JobRecord
 
 IfChanged: TypeAlias = Literal["raise", "rerun", "keep"]
@@ -46,6 +46,8 @@ class Comparison:
             return Verdict.REPLACE
         if (inputs := self.inputs.get(job)) is None or self._if_changed == "keep":
             return Verdict.KEEP
+        if old.inputs == inputs and not self.outdated:  # Most jobs of a second run.
+            return Verdict.KEEP
         if self._has_changed(job, old):
             # With `retry`, a failed dependency may have got a new body, while this job still waits for others.
             may_replace = self._retry and old.is_gated and not old.attempts and self._has_own_inputs(job, old)
@@ -70,8 +72,10 @@ class Comparison:
         if self._if_changed == "keep":
             return old.digest
         if self._has_changed(job, old):
-            return inputs.digest
-        return digest_of(old.digest + old.failures) if old.entry in self.outdated else old.digest
+            digest = inputs.digest
+        else:
+            digest = digest_of(old.digest + old.failures) if old.entry in self.outdated else old.digest
+        return provisional(digest) if is_provisional(old.digest) else digest  # Its dependents must see the change.
 
     def refusal(self, queue: str, refused: Mapping[bytes, JobRecord]) -> JobChanged:
         job, old = next(iter(refused.items()))
