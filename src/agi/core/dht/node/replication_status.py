@@ -22,10 +22,10 @@ def under_replication_reasons(node: NodeComponents) -> list[str]:
 
 
 def without_quorum(node: NodeComponents) -> float:
-    """Returns the fraction of keys that have no quorum among the nodes that this node can reach."""
+    """Returns the fraction of keys that have no quorum among the nodes that this node can reach, or has yet to try."""
     if node.ring is None or node.peers.all.keys() == node.peers.usable.keys():
         return 0.0
-    return share_without_quorum(node.ring, frozenset((node.node_id, *node.peers.usable)))
+    return share_without_quorum(node.ring, frozenset((node.node_id, *node.peers.usable, *node.untried_peers)))
 
 
 def lag_s(node: NodeComponents) -> float:
@@ -53,14 +53,16 @@ def _reasons(node: NodeComponents) -> Iterator[str]:
         if obstacle := node.changes.obstacle:
             yield f"the membership change is {obstacle}"
 
+    if untried := node.untried_peers:
+        yield f"{node.node_id} is starting"
     for name, peer in sorted(node.peers.all.items()):
         status = node.detector.status(name)
         if status in GONE:
             yield f"{name} is {status_word(status)}"
-        elif name not in node.peers.connected:
+        elif name not in node.peers.connected and name not in untried:
             yield f"{name} is not connected: {peer.last_error}"
 
-    missing = sorted(node.peers.all.keys() - node.peers.usable.keys())
+    missing = sorted(node.peers.all.keys() - node.peers.usable.keys() - set(untried))
     if share := without_quorum(node):
         yield f"{share:.2%} of the keys have no quorum without {', '.join(missing)}"
     more = topology.factor - topology.replica_count

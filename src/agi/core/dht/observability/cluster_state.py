@@ -273,7 +273,7 @@ class ClusterState:
         for node in self.nodes:
             yield from (line for line in self._troubles(node) if line not in reasons)
             for peer, link in sorted(node["peers"].items()) if node["reachable"] else ():
-                if peer in self._down:
+                if peer in self._down or _is_starting(node):
                     continue
                 if link["status"] != "ALIVE":
                     yield f"{node['node_id']} sees {peer} as {link['status']}"
@@ -491,6 +491,9 @@ def missing(topology: Mapping[str, Any], states: Answers, described: Collection[
             if not is_described:
                 lines.append(_no_answer(name, state["error"]))
             continue
+        if _is_starting(state):
+            lines.append(f"{name} is {state['waiting_for']}")
+            continue
         if not state["ready"] and not is_described:
             lines.append(f"{name} is not ready: {state['waiting_for']}")
         if state["epoch"] != topology["epoch"]:
@@ -512,6 +515,11 @@ def missing(topology: Mapping[str, Any], states: Answers, described: Collection[
             doing = f" (its {repair_text(progress)})" if progress else ""
             lines.append(f"{name} has not compared all ranges yet with {', '.join(not_compared)}{doing}")
     return lines
+
+
+def _is_starting(state: Mapping[str, Any]) -> bool:
+    """Whether a node has yet to try its peers, so that its view of them says nothing."""
+    return str(state.get("waiting_for", "")).startswith("starting:")
 
 
 def healing_positions(topology: Mapping[str, Any], states: Answers) -> dict[tuple[str, ...], float]:
@@ -767,19 +775,24 @@ def _rate(recent: Sequence[Mapping[str, Any]], name: str) -> float | None:
     return round(sum(rates), 1) if rates else None
 
 
-_SERVED = "agi-dht serve --path FOLDER"
+def remedies(
+    topology: Mapping[str, Any], answers: Answers, directory: str = "FOLDER", identity: str = ""
+) -> list[dict[str, str]]:
+    """Returns the actions that an operator can take, each with an explanation and a command, most urgent first.
 
-
-def remedies(topology: Mapping[str, Any], answers: Answers) -> list[dict[str, str]]:
-    """Returns the actions that an operator can take, each with an explanation and a command, most urgent first."""
+    Args:
+        directory: that of a local-mode store.
+        identity: the file that the commands need, if any.
+    """
     members = {member["node_id"]: member["address"] for member in topology["members"]}
     heard = {name: answer for name, answer in answers.items() if "error" not in answer}
     full = [each["node_id"] for each in topology["members"] if each["state"] != "joining" and each["node_id"] in heard]
     ready = [name for name in full if heard[name].get("ready")]
     at = next((members[name] for name in (*ready, *full)), "")
-    where = f" --connect {system.quote(at)}" if at else ""
+    where = command_options(at, identity)
     if at == NOWHERE:
-        return [{"why": "One local-mode node holds all data. Serve it, and start two more nodes:", "command": _SERVED}]
+        serve = f"agi-dht serve --path {system.quote(directory)}"
+        return [{"why": "One local-mode node holds all data. Serve it, and start two more nodes:", "command": serve}]
 
     found: list[tuple[str, str]] = []
     alive = {each["node_id"] for each in topology["members"] if each.get("reachable") and each["status"] == "ALIVE"}
@@ -805,6 +818,12 @@ def remedies(topology: Mapping[str, Any], answers: Answers) -> list[dict[str, st
     if any(answer.get("hosts", {}).get("can_spread") for answer in heard.values()):
         found.append((SPREAD, f"agi-dht spread{where}"))
     return [{"why": why, "command": command} for why, command in found]
+
+
+def command_options(connect: str, identity: str) -> str:
+    """Returns what a suggested command ends with, so that it reaches the cluster."""
+    options = {"--connect": connect, "--identity": identity}
+    return "".join(f" {option} {system.quote(value)}" for option, value in options.items() if value)
 
 
 def _no_answer(name: str, error: str) -> str:

@@ -9,7 +9,7 @@ from typing import Any, Protocol
 import msgspec
 
 from agi.core.dht.coordinator.coordinator import replied
-from agi.core.dht.errors import DHTError
+from agi.core.dht.errors import DHTError, NotReady
 from agi.core.dht.node.node import ClusterNode
 from agi.core.dht.node.queue_store import NodeQueueStore
 from agi.core.dht.protocol.access import EVERY, Principal, before_reserved
@@ -38,6 +38,14 @@ class Source(Protocol):
     @property
     def node_id(self) -> str:
         """The node that serves the console, or an empty string if a client does."""
+
+    @property
+    def connect(self) -> str:
+        """The address or directory at which the commands that the console suggests find the cluster."""
+
+    @property
+    def identity(self) -> str:
+        """The identity file that those commands need, or an empty string."""
 
     async def topology(self) -> dict[str, Any]:
         """Returns the cluster's members, their addresses and its replication settings. Raises DHTError."""
@@ -86,6 +94,8 @@ class NodeSource:
     """Fetches the web console's data from within a node, which queries the other nodes over its existing
     connections."""
 
+    identity = ""
+
     def __init__(self, node: ClusterNode) -> None:
         self._node = node
         self._shares: tuple[str, dict[str, tuple[float, float]]] = "", {}
@@ -95,7 +105,13 @@ class NodeSource:
     def node_id(self) -> str:
         return self._node.node_id
 
+    @property
+    def connect(self) -> str:
+        return self._node.address
+
     async def topology(self) -> dict[str, Any]:
+        if self._node.untried_peers:  # It would take them for dead.
+            raise NotReady(f"node {self._node.node_id} is starting")
         return dict(msgspec.msgpack.decode(await self._node.queries.answer("topology", b"")))
 
     async def ask(self, name: str, what: str, key: bytes = b"") -> Any:
