@@ -348,7 +348,7 @@ def test_submitted_jobs_are_listed_shown_and_cancelled(dht: Any, cluster: Any) -
         assert dht("queue", "followed", "--job", counted).text.endswith("\n{'words': 2}\n")
         assert "has no job" in dht("queue", "followed", "--job", "0" * 24).err
 
-        assert "no job with the key '7'" in dht("queue", "followed", "--cancel", "7").text
+        assert "no job with the id or key '7'" in dht("queue", "followed", "--cancel", "7").text
         assert queue.handle(waiting).status().state == "waiting"
         assert dht("queue", "followed", "--cancel", waiting).code == 0
         several = [word for job_id in (counted, "0" * 24, running) for word in ("--cancel", job_id)]
@@ -432,3 +432,36 @@ def test_a_load_reports_a_missing_chunk_and_keeps_the_other_jobs(dht: Any, clust
         client.queue(name).work(ran.append, idle=0)
         client.delete_prefix(f"queue:{name}:")
     assert (code, len(ran)) == (26 * lost, 3 - lost)
+
+
+def test_jobs_are_shown_and_found_by_their_keys(dht: Any, cluster: Any) -> None:
+    with SyncDHTClient.open(cluster.connect) as client:
+        film = client.queue("keyed film")
+        frame = film.submit(b"", key="frame")
+        film.add(b"poster", key="poster")
+        for _ in range(2):
+            film.take(timeout=5).fail("broken", retry=False)
+        scores = client.queue("keyed sound").submit_many([b""] * 21, keys=[f"score {number}" for number in range(21)])
+        film.submit(b"", key="trailer", after=scores)
+        ids = {job.key: job.id for job in film.dead()}
+
+        assert f"{frame.id}\tfailed\tnormal\t1 attempt\t\tbroken\tframe\n" in dht("queue", film.name, "--jobs").text
+        assert f"{frame.id}\t\tafter 1 attempt: broken\tframe\n" in dht("queue", film.name, "--dead").text
+        for key, job_id in ids.items():
+            rows = {dht("queue", film.name, "--job", name).text for name in (key, job_id)}
+            assert rows == {f"{job_id}\tfailed\tnormal\t1 attempt\t\tbroken\t{key}\n"}
+        _, first, *others, last = dht("queue", film.name, "--job", "trailer").text.splitlines()
+        assert first == "waits for 'score 0' in 'keyed sound', which is waiting"
+        assert (len(others), last) == (19, "waits for more jobs, which are not shown")
+        shown = msgspec.json.decode(dht("queue", film.name, "--job", "trailer", "--json").text)
+        assert shown["waits_for"][0] == {
+            "queue": "keyed sound",
+            "id": scores[0].id,
+            "key": "score 0",
+            "state": "waiting",
+        }
+
+        assert dht("queue", film.name, "--retry", "frame", "--retry", ids["poster"]).code == 0
+        assert film.status().dead == 0
+        for option in ("--retry", "--cancel"):
+            assert dht("queue", film.name, option, "poster").code == 26

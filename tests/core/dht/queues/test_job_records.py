@@ -33,7 +33,7 @@ MODEL = {
     lambda record: record.finished(Result(True)): each(PENDING, Phase.DONE),
     JobRecord.cancelled: each(PENDING, Phase.CANCELLED),
     lambda record: record.failed("error"): each(PENDING, Phase.DEAD) | each(GATED, Phase.FAILED),
-    lambda record: record.stopped_by("other", None): each(GATED, Phase.FAILED),
+    lambda record: record.stopped_by(("other", bytes(12)), None): each(GATED, Phase.FAILED),
     JobRecord.requeued_if_failed: {Phase.DEAD: Phase.QUEUED},
     JobRecord.dropped: {Phase.DEAD: Phase.FAILED},
     JobRecord.awaited: {},
