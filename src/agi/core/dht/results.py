@@ -172,6 +172,8 @@ class ReplicaCopy(TypedDict):
     version: NotRequired[int]
     bytes: NotRequired[int]
     """The size of the stored record."""
+    value_bytes: NotRequired[int]
+    """The size of a live value. The record of a large one has only its manifest, and other keys have its chunks."""
     expires_at: NotRequired[int | None]
     """The expiry time in milliseconds since the Unix epoch, or None."""
     ballot: NotRequired[str | None]

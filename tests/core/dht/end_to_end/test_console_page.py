@@ -7,22 +7,26 @@ import contextlib
 import json
 import os
 import shutil
+import sys
 from collections.abc import AsyncIterator
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
+from unittest import mock
+from urllib.parse import quote
 
 import pytest
 from certificates import Certificates
-from cluster import CLOCK, Cluster
+from cluster import CLOCK, LOST, Cluster
 from waiting import HANG_S
 
 from agi.core.dht.client import DHTClient
 from agi.core.dht.local import LocalCluster
-from agi.core.dht.node.http import console, long_poll
+from agi.core.dht.node.http import console, console_jobs, long_poll
 from agi.core.dht.node.http.console_source import NodeSource
 from agi.core.dht.node.http.server import HttpServer
 from agi.core.dht.protocol.access import Principal
+from agi.core.dht.protocol.roles import Role, RoleCommand, pack
 
 BROWSER = next(filter(None, map(shutil.which, ("chromium", "chromium-browser", "google-chrome"))), None)
 FLAGS = (
@@ -127,7 +131,28 @@ class Tab:
     async def click(self, text: str) -> None:
         """Clicks the link or button with this text."""
         found = f"[...document.querySelectorAll('a, button')].find((each) => each.innerText === {json.dumps(text)})"
-        assert await self.run(f"window.confirm = () => true; {found}.click(); true"), text
+        confirm = "window.confirm = (question) => window.asked = question"
+        assert await self.run(f"{confirm}; {found}.focus({{preventScroll: true}}); {found}.click(); true"), text
+
+    async def until(self, condition: str) -> None:
+        until = CLOCK.monotonic() + WAIT_S
+        while not await self.run(f"Boolean({condition})"):
+            assert CLOCK.monotonic() < until, f"{condition}: {await self.run('document.body.innerText')}"
+            await asyncio.sleep(0.05)
+
+    async def resize(self, width: int) -> None:
+        await self.call(
+            "Emulation.setDeviceMetricsOverride", width=width, height=600, deviceScaleFactor=1, mobile=False
+        )
+
+    async def paste(self, command: str) -> None:
+        """Runs the command that the page shows in a shell."""
+        found = f"[...document.querySelectorAll('code')].find((each) => each.innerText.includes({json.dumps(command)}))"
+        path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
+        shell = await asyncio.create_subprocess_shell(
+            await self.run(f"{found}.innerText"), env=os.environ | {"PATH": path}
+        )
+        assert await asyncio.wait_for(shell.wait(), HANG_S) == 0
 
     async def enter(self, text: str) -> None:
         """Types into the view's text field, and submits its form."""
@@ -156,7 +181,6 @@ class Tab:
 @contextlib.asynccontextmanager
 async def _tab(cluster: Cluster, profile: Path, who: Principal | None = None) -> AsyncIterator[Tab]:
     """Opens the console of the cluster's first node, as if the browser had the certificate of `who`."""
-    assert BROWSER is not None
     pages = console.Console(NodeSource(cluster.node(0)), CLOCK)
     server = HttpServer(
         {},
@@ -164,6 +188,17 @@ async def _tab(cluster: Cluster, profile: Path, who: Principal | None = None) ->
         actions=lambda request: pages.answer_post(replace(request, who=who)),
     )
     await server.listen("127.0.0.1", 0)
+    try:
+        async with _browser(f"http://127.0.0.1:{server.port}/", profile) as tab:
+            tab.server = server
+            yield tab
+    finally:
+        await server.close()
+
+
+@contextlib.asynccontextmanager
+async def _browser(url: str, profile: Path) -> AsyncIterator[Tab]:
+    assert BROWSER is not None
     more = ("--no-sandbox",) if os.geteuid() == 0 else ()
     process = await asyncio.create_subprocess_exec(
         *("sh", "-c", 'exec "$@" 3<&0 4>&1 </dev/null >/dev/null 2>&1', "sh", BROWSER, *FLAGS, *more),
@@ -174,10 +209,10 @@ async def _tab(cluster: Cluster, profile: Path, who: Principal | None = None) ->
     )
     try:
         tab = Tab(process)
-        tab.server = server
-        target = await tab.call("Target.createTarget", url=f"http://127.0.0.1:{server.port}/")
+        target = await tab.call("Target.createTarget", url=url)
         tab.session = await tab.call("Target.attachToTarget", targetId=target["targetId"], flatten=True)
         await tab.call("Runtime.enable")
+        await tab.resize(1280)
         await tab.shows(None, "reads per second")
         yield tab
     finally:
@@ -187,13 +222,12 @@ async def _tab(cluster: Cluster, profile: Path, who: Principal | None = None) ->
         if process.returncode is None:
             process.kill()
             await process.wait()
-        await server.close()
 
 
 ORDER = '{"customer":731904462018837261,"price":10.10,"a":[],"a":"x, \\"y\\""}'
 PANELS = {
     # view: its text on an empty store, without a quorum, and beyond its page size after the outage
-    "keys": ("There are no keys.", "order:", "more prefixes with fewer keys are not shown"),
+    "keys": ("There are no keys.", "order:", "more prefixes are not shown"),
     "list/order%3A": ("There are none.", "Unknown: ", "Next"),
     "key/order%3A1": ("No replica holds this key.", "Value\n\nUnknown: ", ORDER),
     "key/other": ("No replica holds this key.", "No other replica holds this key.", "The key has no value."),
@@ -380,6 +414,8 @@ async def test_a_refused_action_is_explained_in_its_row(tmp_path: Path) -> None:
 @pytest.mark.timeout(300)
 async def test_the_page_names_its_dead_node_and_links_to_the_others(tmp_path: Path) -> None:
     async with Cluster(3) as cluster, _tab(cluster, tmp_path) as tab:
+        with mock.patch.object(type(cluster.node(0)), "untried_peers", ["n1"]):
+            await tab.until("document.querySelector('h1').innerText.includes('Node n0 is starting.')")
         await tab.shows("ring", "n2")
         assert tab.server is not None
         await tab.server.close()
@@ -390,3 +426,171 @@ async def test_the_page_names_its_dead_node_and_links_to_the_others(tmp_path: Pa
             await asyncio.sleep(0.05)
         links = await tab.run("[...document.querySelectorAll('header a')].join(' ')")
         assert links.split() == [f"http://{cluster.node(place).address}/#ring" for place in (1, 2)]
+
+
+@pytest.mark.long
+@pytest.mark.skipif(BROWSER is None, reason="there is no Chromium")
+@pytest.mark.timeout(300)
+async def test_a_campaign_is_explained_by_its_keys_while_a_node_joins(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(console_jobs, "RECORDS_MAX", 20)
+    async with Cluster(3) as cluster, _tab(cluster, tmp_path) as tab:
+        client = await cluster.client(timeout=WAIT_S)
+        film, sound = client.queue("film"), client.queue("sound")
+        names = [f"frame {number}" for number in range(100)]
+        frames = await film.submit_many([b""] * 100, keys=names)
+        score = await sound.submit(b"", key="score")
+        trailer = await film.submit(b"", key="trailer", after=[*frames[:2], score])
+        broken = max(frames[2:], key=lambda each: each.id)
+        movie = await film.submit(b"", key="movie", after=frames)
+        await film.submit(b"", key="premiere", after=[movie])
+        for _ in frames:
+            job = await film.take(timeout=WAIT_S)
+            await (job.fail("out of paint", retry=False) if job.id == broken.id else job.done())
+        cluster.rule(lambda _, target, message: LOST if target == "n3" and _is_copy(message) else None)
+        await cluster.add(wait=False)
+        await tab.shows("replication", "In progress")
+
+        await tab.shows("jobs/film", "trailer", "waits for\nscore in sound, waiting")
+        await tab.shows("jobs/film?state=failed", broken.id, "premiere")
+        await tab.enter("premiere")
+        await tab.shows(None, "A job of", "Show the cause", repr(names[frames.index(broken)]))
+        await tab.click("Show the cause")
+        await tab.shows(None, broken.id, "out of paint", "To retry it:")
+        await tab.enter("frame 100")
+        await tab.shows(None, "no job with the id or key 'frame 100'")
+        await tab.enter(trailer.id)
+        await tab.shows(None, "trailer", "score in sound")
+        await tab.click("score")
+        await tab.shows(None, "A job of sound", "Cancel")
+        await tab.click("Cancel")
+        await tab.shows(None, "\tcancelled\t")
+        assert await tab.run("asked") == "Cancel job “score”?"
+        assert (await client.topology())["in_transition"]
+
+
+def _is_copy(message: object) -> bool:
+    return type(message).__name__.startswith(("Arc", "Tree"))
+
+
+@pytest.mark.long
+@pytest.mark.skipif(BROWSER is None, reason="there is no Chromium")
+@pytest.mark.timeout(300)
+async def test_a_restricted_role_sees_no_key_of_another_queue(tmp_path: Path) -> None:
+    who = Principal("dht", "user", "ann", ("film",))
+    async with Cluster(1, certificates=Certificates(tmp_path)) as cluster:
+        client = await cluster.client(timeout=WAIT_S)
+        role = Role(("queue:film:",), ("queue:film:",), ())
+        await client._core.live().query("n0", "access", pack(RoleCommand("set", "film", role)))
+        hidden = await client.queue("sound").submit(b"", key="secret")
+        frame = await client.queue("film").submit(b"", key="frame")
+        await client.queue("film").submit(b"", key="trailer", after=[hidden, frame])
+        async with _tab(cluster, tmp_path / "a", who) as tab:
+            for view in ("jobs/film", "job/film?name=trailer"):
+                shown = await tab.shows(view, "frame in film, waiting", f"{hidden.id} in sound, which you may not read")
+                assert "secret" not in shown
+            assert "secret" not in await tab.shows(f"job/sound?name={hidden.id}", "may not read this key")
+
+
+@pytest.mark.long
+@pytest.mark.skipif(BROWSER is None, reason="there is no Chromium")
+@pytest.mark.timeout(300)
+async def test_commands_can_be_pasted_and_a_restart_raises_no_alarm(tmp_path: Path) -> None:
+    async with LocalCluster(3, tmp_path) as cluster, DHTClient(timeout=WAIT_S) as client:
+        await client.connect(cluster.addresses)
+        await client.wait_healthy()
+        async with _browser(f"http://{cluster.addresses[0]}/", tmp_path / "profile") as tab:
+            queue = client.queue("-it's $HOME")
+            await queue.add_many([b"first", b"second"])
+            await queue.submit(b"", key="third")
+            jobs = [await queue.take(timeout=WAIT_S) for _ in range(3)]
+            for job in jobs:
+                await job.fail("broken", retry=False)
+            page = quote(queue.name, safe="")
+            for left, job in ((2, jobs[0]), (1, jobs[2])):
+                await tab.shows(f"job/{page}?name={job.id}", job.id, "To retry it")
+                await tab.paste("--retry ")
+                assert (await queue.status()).dead == left
+            await tab.shows(f"jobs/{page}", "To retry all")
+            await tab.paste("--retry-dead")
+            assert (await queue.status()).waiting == 3
+            await tab.shows("keys", "For exact sizes")
+            await tab.paste("agi-dht du")
+
+            await tab.run("""
+                window.answers = [];
+                (async () => {
+                    for (;;) await fetch('console/state')
+                        .then(async (each) => answers.push(await each.text()), () => {})
+                        .then(() => new Promise((resolve) => setTimeout(resolve, 2)));
+                })();
+            """)
+            for _ in range(2):
+                await cluster.kill(0)
+                await tab.until("document.querySelector('h1').innerText.includes('is not responding')")
+                await cluster.start_node(0)
+                await tab.until("document.querySelector('h1').innerText.includes('can fail without loss')")
+            answers = set((await tab.run("[...new Set(answers)].join('\\n')")).splitlines())
+            assert [
+                text for text in answers if any(word in text for word in ("no quorum", "Too many", "--lost", "replace"))
+            ] == []
+
+
+@pytest.mark.long
+@pytest.mark.skipif(BROWSER is None, reason="there is no Chromium")
+@pytest.mark.timeout(300)
+async def test_sizes_order_and_position_are_shown_and_kept(tmp_path: Path) -> None:
+    async with Cluster(1) as cluster, _tab(cluster, tmp_path) as tab:
+        client = await cluster.client(timeout=WAIT_S)
+        await client.put("models:large", bytes(20 << 20))
+        await client.put_many({f"p{prefix}:{key}": b"x" for prefix in range(250) for key in range(3)})
+        await client.put("p0:brief", b"x", 0.05)
+        await tab.shows("key/models%3Alarge", "live", "\t20 MiB\tnever")
+        assert "never" not in await tab.shows("key/p0%3Abrief", "The key has no value.")
+
+        await tab.resize(375)
+        await tab.shows("keys", "more prefixes are not shown")
+        assert await tab.run("[...document.querySelectorAll('th button')].every((each) => each.offsetWidth)")
+        await tab.click("size")
+        is_sorted = "document.querySelector('tbody a')?.innerText === 'models:'"
+        await tab.until(is_sorted)
+        await tab.run("scrollTo(0, 3000)")
+        await tab.click("models:")
+        await tab.shows(None, "models:large")
+        for step in ("history.back()", "document.querySelector('main').remove(); location.reload()"):
+            await tab.until("history.state?.scroll === 3000 || !location.hash.includes('sort')")
+            await tab.run(step)
+            await tab.until(f"{is_sorted} && scrollY === 3000")
+
+
+@pytest.mark.long
+@pytest.mark.skipif(BROWSER is None, reason="there is no Chromium")
+@pytest.mark.timeout(300)
+async def test_errors_and_actions_hold_up_at_any_width(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with Cluster(1) as cluster, _tab(cluster, tmp_path) as tab:
+        queue = (await cluster.client(timeout=WAIT_S)).queue("q")
+        await queue.submit(b"x" * 100, key="a long key " * 8)
+        await (await queue.take(timeout=WAIT_S)).fail("a long error " * 60 + "its end", retry=False)
+        first, second = await queue.submit_many([b"y" * 100] * 2, keys=["first", "second"])
+        await queue.submit(b"", key="join", after=[first, second])
+        await queue.submit(b"", key="long " * 9, delay=3600)
+        assert "its end" not in await tab.shows("jobs/q", "a long error", "waits for")
+        fits = "(each) => each.offsetWidth && each.getBoundingClientRect().right <= innerWidth"
+        for width in (375, 600, 768, 960, 1101):
+            await tab.resize(width)
+            assert await tab.run(f"[...document.querySelectorAll('td button, td summary')].every({fits})"), width
+        await tab.run("document.querySelector('td summary').click()")
+        await tab.shows(None, "its end")
+
+        await tab.click("Pause the queue")
+        await tab.until("document.activeElement.innerText === 'Resume the queue'")
+        await tab.click("Cancel")
+        await tab.until(f"document.activeElement.parentNode.dataset.job === '{first.id}'")
+
+        with monkeypatch.context() as patch:
+            patch.setattr(console, "JOBS_TIMEOUT_S", 0)
+            await tab.click("Cancel")
+            await tab.shows(None, "Not confirmed")
+        await second.cancel()
+        await tab.until("!document.body.innerText.includes('Not confirmed')")

@@ -8,13 +8,18 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import Collection
+from collections.abc import Callable, Collection, Sequence
+from itertools import chain, islice
+from operator import itemgetter
+from typing import TypeVar
 
 from agi.core.dht import parts
 from agi.core.dht.protocol.formats.record import FLAGS, SHRUNK, TOMBSTONE, expires_ms_of, hlc_of, watermark_position
 from agi.core.dht.protocol.hlc import physical_ms
 from agi.core.dht.replica.node_state import NodeBase
 from agi.core.dht.ring.transition import JointRing
+
+T = TypeVar("T")
 
 KEYS_MAX = 20_000
 """How many keys a node samples to estimate the statistics per prefix. It finishes the token range in which it reaches
@@ -84,5 +89,17 @@ async def prefixes(node: NodeBase, down: Collection[str] = ()) -> dict[str, obje
     rows: list[tuple[bytes, int, int, int]] = [
         (name, round(row[0] * scale), round(row[1] * scale), row[2]) for name, row in found.items()
     ]
-    rows.sort(key=lambda row: -row[1])
-    return {"prefixes": rows[:PREFIXES_MAX], "more": max(0, len(rows) - PREFIXES_MAX), "estimated": seen < width}
+    kept = foremost(rows, PREFIXES_MAX, [itemgetter(1), itemgetter(2), itemgetter(3)])
+    return {"prefixes": kept, "more": len(rows) - len(kept), "estimated": seen < width}
+
+
+def foremost(rows: Sequence[T], count: int, measures: Sequence[Callable[[T], int]]) -> list[T]:
+    """Returns up to `count` rows, of which each measure chooses an equal share. A table of them then begins with the
+    right rows, by whichever measure it is sorted.
+
+    >>> foremost([(3, 1), (3, 2), (2, 1), (1, 9)], 2, [itemgetter(0), itemgetter(1)])
+    [(3, 1), (1, 9)]
+    """
+    rankings = [sorted(range(len(rows)), key=[*map(measure, rows)].__getitem__, reverse=True) for measure in measures]
+    places = dict.fromkeys(chain.from_iterable(zip(*rankings, strict=True)))
+    return [rows[place] for place in islice(places, count)]
