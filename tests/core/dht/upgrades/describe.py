@@ -367,6 +367,9 @@ async def running() -> dict[str, Any]:
         async with LocalCluster(3, Path(folder)) as cluster:
             answers = {command: await _answer(cluster.addresses[0], command) for command in ASKED}
             http = f"http://{cluster.node(0).announced['http_address']}"
+            async with asyncio.timeout(60):  # A queue has metrics only after the node's next poll.
+                while "dht_queue_waiting{" not in (await asyncio.to_thread(_page, f"{http}/metrics"))[1]:  # noqa: ASYNC110
+                    await asyncio.sleep(0.5)
             pages = {page: await asyncio.to_thread(_page, http + page) for page in PAGES}
             announced = _shape(cluster.node(0).announced)
     metrics = {}
