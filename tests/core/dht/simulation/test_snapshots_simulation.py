@@ -84,8 +84,8 @@ def intents_discarded():
 
 
 def purge_during_pause():
-    """B1: purges wait for the end of the pause. Here they do not."""
-    return mock.patch.object(Replica, "unpaused", mock.AsyncMock())
+    """B1: purges wait for the end of the pause. Here they do not, and nothing checks that."""
+    return mock.patch.multiple(Replica, unpaused=mock.AsyncMock(), _check_unpaused=mock.Mock())
 
 
 def foreign_arcs():
