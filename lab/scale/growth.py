@@ -265,6 +265,7 @@ LINEAR_CALLS: dict[str, Call] = {
     "scan": lambda o: o.client.scan("many/", 10),
     "iterate": lambda o: _drain(o.client.iterate("many/")),
     "iterate_keys": lambda o: _drain(o.client.iterate_keys("many/1")),
+    "count_keys": lambda o: o.client.count_keys("many/1"),
     "iterate_entries": lambda o: _drain(o.client.iterate_entries("many/1")),
     "iterate_whole": lambda o: _drain(o.client.iterate_whole("many/1")),
     "delete_many, 1,000 keys": lambda o: o.client.delete_many(KEYS),
