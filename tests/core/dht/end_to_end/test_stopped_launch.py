@@ -51,6 +51,7 @@ def contents(path):
     with SyncDHTClient.open(path, read_only=True) as client:
         found = {key: client.get(key) for key in client.iterate_keys("", page_size=37)}
         assert list(client.iterate_keys("", reverse=True, page_size=37)) == list(found)[::-1]
+        assert [client.count_keys(), client.count_keys()] == [len(found)] * 2  # The second is from the cache.
         assert {entry.key: entry.value for entry in client.iterate("k")} == {k: found[k] for k in found if k[0] == "k"}
     return found
 
