@@ -124,7 +124,7 @@ def test_every_link_stays_in_the_site_and_nothing_is_loaded_from_elsewhere() -> 
 def test_diagrams_are_drawn_without_a_network(tmp_path: Path) -> None:
     counts = {name: text.count('<pre class="mermaid">') for name, text in _pages().items()}
     diagrams = {name: count for name, count in counts.items() if count}
-    assert {"ring.html", "repository/ARCHITECTURE.html"} <= set(diagrams)
+    assert {"repository/design/ring.html", "repository/ARCHITECTURE.html"} <= set(diagrams)
     as_root = ["--no-sandbox"] if os.geteuid() == 0 else []  # As root it does not start with its sandbox.
     for name, count in diagrams.items():
         words = [BROWSER, *FLAGS, *as_root, f"--user-data-dir={tmp_path}", (SITE / name).as_uri()]

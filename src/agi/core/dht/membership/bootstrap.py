@@ -39,7 +39,7 @@ LOG_INTERVAL_S = 10.0
 """While a node waits for its cluster to form, it logs the reason whenever that changes, and again at this interval."""
 POD_ADVICE = (
     "; pods find each other while none is ready only with podManagementPolicy: Parallel and publishNotReadyAddresses: "
-    "true (agi-dht docs formation)"
+    "true (agi-dht docs deploy/kubernetes.yaml)"
 )
 
 
