@@ -31,7 +31,7 @@ from agi.core.dht.observability import background_writer, log_rotation, renderin
 from agi.core.dht.protocol import admission, roles
 from agi.core.dht.protocol.formats import vectors
 from agi.core.dht.protocol.registers import consensus as registers
-from agi.core.dht.protocol.registers import locks, queues, slot_table
+from agi.core.dht.protocol.registers import locks, queues, slot_table, transaction_terms
 from agi.core.dht.protocol.replication import group_commit, merkle
 from agi.core.dht.queues import additions, arguments, cancelled, entries, gates, records, slots
 from agi.core.dht.queues import keys as queue_keys
@@ -49,7 +49,6 @@ from agi.core.dht.search import analysis, filters, manager
 from agi.core.dht.storage import reserve
 from agi.core.dht.storage.rocksdb import key_filter
 from agi.core.dht.storage.rocksdb import options as rocksdb_options
-from agi.core.dht.transactions import attempt
 from agi.core.dht.transport import base, descriptors, grpc, keepalive, native
 from agi.core.dht.watch import feeds, inbox, subscriptions
 from agi.core.dht.watch.interfaces import WatchIntervals
@@ -104,8 +103,8 @@ they are tested, and for limits that only a failure can reach.
 | Timeout of a call, including a transaction, but not of a wait for a lock or a job | above 0, at most {types.TIMEOUT_S_MAX:g} s | `InvalidRequest` |
 | Lease of a lock (`ttl`) | {locks.LEASE_MS_MIN / 1000:g} s to {locks.LEASE_MS_MAX // HOUR_MS} hours | `InvalidTTL` |
 | Permits of a semaphore | 1 to {semaphores.SLOTS_MAX:,} | `InvalidRequest` |
-| Keys that a transaction reads or writes | {attempt.KEYS_MAX}, or {attempt.BULK_KEYS_MAX:,} if submitted jobs take it past that | `InvalidRequest` |
-| Total size of the values that a transaction writes | {size(attempt.BYTES_MAX)} | `InvalidRequest` |
+| Keys that a transaction reads or writes | {transaction_terms.KEYS_MAX}, or {transaction_terms.BULK_KEYS_MAX:,} if submitted jobs take it past that | `InvalidRequest` |
+| Total size of the values that a transaction writes | {size(transaction_terms.BYTES_MAX)} | `InvalidRequest` |
 | Length of a lock's name | that of a key, less the {len(types.LOCK_PREFIX)} bytes of `{types.LOCK_PREFIX.decode()}` | `InvalidKey` |
 | Keys of `get_many`, `put_many` and `delete_many` | none; the client splits them into frames of up to {batch.BATCH_KEYS_MAX:,} keys and {size(types.BATCH_BYTES_MAX)}, so a call is not atomic | `BatchError` with the keys that failed |
 | Queued updates per key and client | {read_modify_write.WAITING_MAX:,} | `Overloaded` |
@@ -162,7 +161,7 @@ A queue can be of any length. Each is coordinated through one key, so use severa
 | Length of an id | {common.ID_BYTES_MAX} bytes | `InvalidKey` |
 | Size of a turn | {size(turns.TURN_BYTES_MAX)} | `InvalidValue` |
 | Size of one append | {size(turns.APPEND_BYTES_MAX)}, and {turns.DEDUPLICATED_TURNS:,} turns | `InvalidValue` |
-| Size of a skill, a memory reference, or a plan that is stored with its request | {size(attempt.BYTES_MAX)} | `InvalidRequest` |
+| Size of a skill, a memory reference, or a plan that is stored with its request | {size(transaction_terms.BYTES_MAX)} | `InvalidRequest` |
 | Size of any other record | {size(types.VALUE_BYTES_MAX)} | `InvalidValue` |
 | Turns that are checked for duplicates | at least the newest {turns.DEDUPLICATED_TURNS:,} | an older turn is appended again |
 | Integers in `data` | 2^{codec.EXACT_INT_MAX.bit_length() - 1} | `InvalidValue`. A message cannot tell them from floats, so it may not gain any number from there to 2^{codec.ROUNDED_INT_MAX.bit_length() - 1} |
@@ -181,14 +180,14 @@ A queue can be of any length. Each is coordinated through one key, so use severa
 | Size of a member, or of a pub/sub message | just under {size(pubsub.MESSAGE_BYTES_MAX)} | `ERR` |
 | Time to live | {executor.TTL_MS_MAX / YEAR_MS:.0f} years | it is shortened to that |
 | List or stream in `RENAME`, `MOVE` and `COPY` | {size(chunked_list.CHUNKS_BYTES_MAX)} | `ERR` |
-| Duration of `COPY` | {executor.STEP_S:g} s; {atomic.BULK_S:g} s above {size(attempt.BYTES_MAX)} | an error |
+| Duration of `COPY` | {executor.STEP_S:g} s; {atomic.BULK_S:g} s above {size(transaction_terms.BYTES_MAX)} | an error |
 | Stream data that one command, such as `XDEL` or `XCLAIM`, loads | **In practice** 50 MiB, or it outlasts redis-py's timeout of 5 s. Hard limit: {size(chunked_list.PINNED_BYTES_MAX)}, at up to {size(chunked_list.CHUNK_BYTES)} per id | `ERR`; pass fewer ids |
 | Commands of a transaction | **In practice** 100,000 with a longer `socket_timeout`, beyond which it times out and writes nothing. Hard limit: {multi.QUEUED_MAX:,}, and {size(multi.QUEUED_BYTES_MAX)} with 64 bytes more for each argument | `ERR` |
-| Transaction or `MSET` | **In practice** one at the hard limit takes 70 s, and reading many of its keys right afterwards fails with `LOADING`. Hard limit: {attempt.BULK_KEYS_MAX:,} keys with 8 MiB of names, and {size(attempt.BULK_BYTES_MAX)} of writes | `EXECABORT` or `ERR`, and nothing is written |
+| Transaction or `MSET` | **In practice** one at the hard limit takes 70 s, and reading many of its keys right afterwards fails with `LOADING`. Hard limit: {transaction_terms.BULK_KEYS_MAX:,} keys with 8 MiB of names, and {size(transaction_terms.BULK_BYTES_MAX)} of writes | `EXECABORT` or `ERR`, and nothing is written |
 | Replies and copies that a transaction, `SORT` with `GET`, or a read of several streams holds before its last one | {size(keyset.MEMORY_BYTES_MAX)}, with 64 bytes more for each element | `EXECABORT` or `ERR`, and nothing is written |
 | Size of any other reply | none: it is encoded as fast as the client reads it. The port holds each distinct value of it in memory | |
-| Lua script | **In practice** 6 MiB of writes, beyond which it runs out of memory. Hard limit: {runner.SCRIPT_S:g} s, 64 MiB and {attempt.BULK_KEYS_MAX:,} keys; one at a time per node | an error, and nothing is written |
-| Retries after write conflicts | {executor.STEP_S:g} s; one more minute for a multi-key command on over about 10,000 members; {atomic.BULK_S:g} s plus {atomic.BULK_KEY_S * 1000:g} ms per key above {attempt.KEYS_MAX} keys or {size(attempt.BYTES_MAX)} | `LOADING` |
+| Lua script | **In practice** 6 MiB of writes, beyond which it runs out of memory. Hard limit: {runner.SCRIPT_S:g} s, 64 MiB and {transaction_terms.BULK_KEYS_MAX:,} keys; one at a time per node | an error, and nothing is written |
+| Retries after write conflicts | {executor.STEP_S:g} s; one more minute for a multi-key command on over about 10,000 members; {atomic.BULK_S:g} s plus {atomic.BULK_KEY_S * 1000:g} ms per key above {transaction_terms.KEYS_MAX} keys or {size(transaction_terms.BYTES_MAX)} | `LOADING` |
 | Unread messages of a subscriber | {size(pubsub.BEHIND_BYTES)}, then {size(connection.UNREAD_BYTES_MAX)} | publishers wait for it (at most {pubsub.CATCH_UP_S:g} s, until 6 MiB are left); then it is disconnected |
 | Pipelined commands that a port reads ahead | {size(connection.SHARED_WAITING_BYTES_MAX)} | it reads only as fast as it executes |
 | Lifetime of a `SCAN` cursor | {keyspace.CURSOR_S // 60} minutes; a node also keeps its own latest {keyspace.RECENT_CURSORS_MAX:,} | the scan starts again |

@@ -18,13 +18,13 @@ from functools import partial
 from agi.core.dht.client import DHTClient
 from agi.core.dht.client.cluster.remote_node import Remote
 from agi.core.dht.errors import DHTError, VersionConflict
+from agi.core.dht.protocol.registers.transaction_terms import NewValue
 from agi.core.dht.protocol.wire.messages import Message, RegisterAccept
 from agi.core.dht.testing.checks import Finding
 from agi.core.dht.testing.faults import Fault, FaultKind
 from agi.core.dht.testing.host import Host
 from agi.core.dht.testing.scenario import Profile, Scenario, Turn
 from agi.core.dht.testing.simulation import Simulation
-from agi.core.dht.transactions.attempt import NewValue
 from agi.core.dht.transactions.steps import Conflict
 from lab.report import Report
 from lab.workloads.snapshots import PATIENCE_S, Policy, checkpoints_of, merged_values

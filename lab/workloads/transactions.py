@@ -15,17 +15,17 @@ from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
 from agi.core.dht.client import DHTClient
-from agi.core.dht.client.api.transaction_runs import UNCOMMITTED
-from agi.core.dht.client.api.transactions import Transaction, begin_bulk, read_committed
+from agi.core.dht.client.api.adapter_transaction import AdapterTransaction
+from agi.core.dht.client.api.transactions import Transaction, read_committed
 from agi.core.dht.errors import ClockSkew, DHTError, InvalidRequest, Unavailable, VersionConflict
 from agi.core.dht.protocol.formats.record import FLAGS, HELD
+from agi.core.dht.protocol.registers.transaction_terms import BULK_WINDOW, UNCOMMITTED
 from agi.core.dht.protocol.wire.messages import Op, OpResult
 from agi.core.dht.testing.checks import Finding, Outcome
 from agi.core.dht.testing.host import Host
 from agi.core.dht.testing.process import context_of
 from agi.core.dht.testing.scenario import Profile, Scenario
 from agi.core.dht.testing.simulation import Simulation
-from agi.core.dht.transactions.attempt import BULK_WINDOW
 from lab.harness import ProgramsRun
 from lab.models.serializability import Txn, check
 from lab.report import Report
@@ -206,7 +206,7 @@ class TransactionRun(ProgramsRun):
         async def change(tx: Transaction) -> None:
             txn.reads = {}
             if is_bulk:  # As at the Redis port. The padding spreads the lists over two windows of requests.
-                await begin_bulk(tx, locked)
+                await AdapterTransaction(tx).begin_bulk(locked)
             for name in names + blind:
                 found = await read_committed(tx, name)
                 txn.reads[name] = (

@@ -683,14 +683,14 @@ def test_listings_agree_with_a_local_directory(fs, tmp_path):
 def test_a_listing_skips_the_subtrees(fs, client, prefix, monkeypatch):
     client.put_many({f"{prefix}{top}/{n}": b"" for top in "abc" for n in range(1000)})
     listed = []
-    next_summaries = store.next_summaries
+    next_summaries = store.ScanCursor.next_summaries
 
     async def counted(*arguments):
         keys = await next_summaries(*arguments)
         listed.extend(keys)
         return keys
 
-    monkeypatch.setattr(store, "next_summaries", counted)
+    monkeypatch.setattr(store.ScanCursor, "next_summaries", counted)
     assert [each["name"] for each in fs.ls("")] == ["a", "b", "c"]
     assert len(listed) < 100
 

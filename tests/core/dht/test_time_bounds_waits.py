@@ -14,7 +14,6 @@ from cluster import CLOCK, LOST, Cluster
 from redis_callers import Caller, pairs
 from waiting import until
 
-from agi.core.dht.client.api.collection_definitions import definition_key
 from agi.core.dht.client.queues.lease_keeper import LeaseKeeper
 from agi.core.dht.client.queues.work_loop import WorkLoop
 from agi.core.dht.cognitive.plans import PlanCache
@@ -28,6 +27,7 @@ from agi.core.dht.node.lifecycle import leave
 from agi.core.dht.node.lifecycle.local_mode import IdleTracker
 from agi.core.dht.observability import logs
 from agi.core.dht.protocol.admission import Admission
+from agi.core.dht.protocol.formats.vectors import definition_key
 from agi.core.dht.protocol.registers.transactions import decode_heartbeat_timeout, encode_heartbeat_timeout
 from agi.core.dht.protocol.wire.messages import Get, ReplicaRead
 from agi.core.dht.redis.engine import atomic, trees

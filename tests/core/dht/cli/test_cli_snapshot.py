@@ -673,7 +673,9 @@ async def test_a_refused_snapshot_leaves_no_directory(tmp_path, command):
     async with Cluster(1, loopback=True) as in_memory:
         for name in ("new", "empty"):
             refused(await command("snapshot", "--to", tmp_path / name, on=in_memory), errors.InvalidRequest, "rocksdb")
-        with mock.patch("agi.core.dht.client.api.parts.next_entries", side_effect=errors.AccessDenied("denied")):
+        with mock.patch(
+            "agi.core.dht.client.api.scan.ScanCursor.next_entries", side_effect=errors.AccessDenied("denied")
+        ):
             refused(await command("dump", "--to", tmp_path / "keys", on=in_memory), errors.AccessDenied, "denied")
     assert list(tmp_path.rglob("*")) == [tmp_path / "empty"]
 

@@ -13,6 +13,7 @@ from waiting import HANG_S, blocking_until
 
 from agi.core.dht import InvalidRequest
 from agi.core.dht.client.api import large_values, transaction_runs
+from agi.core.dht.parts import streaming
 from lab.chunked import put_chunked
 
 STEP_BYTES = 300
@@ -23,6 +24,7 @@ SIZES = [0, 1, STEP_BYTES, STEP_BYTES + 1, 1234]
 def small_chunks(monkeypatch):
     monkeypatch.setattr(large_values, "CHUNK_BYTES", 100)
     monkeypatch.setattr(large_values, "STEP_BYTES", STEP_BYTES)
+    monkeypatch.setattr(streaming, "STEP_BYTES", STEP_BYTES)
 
 
 @pytest.fixture

@@ -26,7 +26,7 @@ from agi.core.dht import (
 )
 from agi.core.dht.client.api import large_values
 from agi.core.dht.client.api.base import core_of
-from agi.core.dht.parts import large
+from agi.core.dht.parts import large, streaming
 from agi.core.dht.protocol.wire.messages import Message, RegisterAccept
 from lab.chunked import delete_chunked, put_chunked
 
@@ -36,6 +36,7 @@ def _small_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(large_values, "CHUNK_BYTES", 100)
     monkeypatch.setattr(large_values, "GROUP", 4)
     monkeypatch.setattr(large_values, "STEP_BYTES", 300)
+    monkeypatch.setattr(streaming, "STEP_BYTES", 300)
     monkeypatch.setattr(large, "CHUNKS_PER_READ", 3)
 
 

@@ -14,7 +14,7 @@ import pytest
 from agi.core.dht import DHTClient
 from agi.core.dht.client.api import transaction_steps
 from agi.core.dht.local import LocalCluster
-from agi.core.dht.transactions.attempt import NewValue
+from agi.core.dht.protocol.registers.transaction_terms import NewValue
 from agi.core.dht.transactions.steps import Conflict
 
 pytestmark = pytest.mark.heavy

@@ -205,7 +205,7 @@ async def test_calls_are_retried_during_node_failures(monkeypatch: pytest.Monkey
         await notes.aput("a", b"1")
         failures: list[str] = []
         for name in ("get", "get_many", "put_many", "next_keys", "delete_many"):
-            owner = keyspace if name == "next_keys" else client
+            owner = keyspace.ScanCursor if name == "next_keys" else client
             call = getattr(owner, name)
 
             async def failing(*arguments, name=name, call=call, **named):

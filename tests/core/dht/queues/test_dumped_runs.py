@@ -12,11 +12,11 @@ from job_interface_support import echo, working
 from queue_crashes import in_virtual_time
 
 from agi.core.dht.client.api import parts
-from agi.core.dht.client.api.scan import start_scan
+from agi.core.dht.client.api.scan import ScanCursor
 
 
 def small_pages(*arguments, **options):
-    cursor = start_scan(*arguments, **options)
+    cursor = ScanCursor.start(*arguments, **options)
     cursor.size = 1
     return cursor
 
@@ -24,7 +24,7 @@ def small_pages(*arguments, **options):
 async def dump_during(client, count, change):
     """Returns a dump of the queues, and whether `change` was called, which happens after `count` keys."""
     dump = {}
-    with mock.patch.object(parts, "start_scan", small_pages):
+    with mock.patch.object(parts, "ScanCursor", mock.Mock(start=small_pages)):
         async for whole in client.iterate_whole("queue:"):
             assert not whole.lacks
             dump.setdefault(whole.entry.key, whole.entry.value)

@@ -14,8 +14,9 @@ from waiting import HANG_S, NEVER_S
 from agi.core.dht import InvalidRequest, TimedOut, Transaction
 from agi.core.dht.client.api import transaction_runs
 from agi.core.dht.client.queues import transactions as effects
+from agi.core.dht.protocol.registers.transaction_terms import KEYS_MAX
 from agi.core.dht.transactions import groups
-from agi.core.dht.transactions.attempt import KEYS_MAX, Attempt
+from agi.core.dht.transactions.attempt import Attempt
 
 
 @pytest.mark.parametrize("key", ["", "order"])

@@ -13,7 +13,7 @@ from redis_callers import Caller, as_port_client
 from structlog.testing import capture_logs
 from waiting import HANG_S, until
 
-from agi.core.dht.client.extension import core_of
+from agi.core.dht.client.api.base import core_of
 from agi.core.dht.errors import DHTError, StorageFull, TimedOut
 from agi.core.dht.parts.redis_lists import CHUNK_PREFIX
 from agi.core.dht.protocol.access import USER, Principal

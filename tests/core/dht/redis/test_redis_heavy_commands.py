@@ -11,8 +11,9 @@ from cluster import Cluster
 from redis_callers import Caller, empty_cache, pairs
 
 from agi.core.dht import TimedOut
+from agi.core.dht.client.api.adapter_transaction import AdapterTransaction
 from agi.core.dht.client.api.base import core_of
-from agi.core.dht.client.api.transactions import Transaction, begin_bulk
+from agi.core.dht.client.api.transactions import Transaction
 from agi.core.dht.redis.engine import atomic, executor, trees
 from agi.core.dht.redis.engine.chunks import ChunkStore
 from agi.core.dht.redis.model import keyset, tree
@@ -123,7 +124,7 @@ async def test_a_heavy_command_locks_its_keys_after_one_conflict(
         async def overtaken(*given: Any, usual: Any = store._store) -> Any:
             monkeypatch.setattr(store, "_store", usual)
             await other("ZADD z 500 new")
-            for owner, name in ((atomic, "begin_bulk"), (keyset, "perform"), (tree.BTree, "flush")):
+            for owner, name in ((AdapterTransaction, "begin_bulk"), (keyset, "perform"), (tree.BTree, "flush")):
                 record(owner, name)
             return await usual(*given)
 
@@ -147,7 +148,8 @@ async def test_a_heavy_command_gives_up_if_it_cannot_lock_a_busy_key(monkeypatch
             return await usual(*given)
 
         monkeypatch.setattr(store, "_store", overtaken)
-        monkeypatch.setattr(atomic, "begin_bulk", lambda tx, _: begin_bulk(tx, ["out"]))
+        begin_bulk = AdapterTransaction.begin_bulk
+        monkeypatch.setattr(AdapterTransaction, "begin_bulk", lambda tx, _: begin_bulk(tx, ["out"]))
         with pytest.raises(RedisError, match=r"^LOADING"):
             await ask("ZUNIONSTORE out 1 z")
         assert await ask("EXISTS out") == 0
@@ -162,7 +164,7 @@ async def test_a_writer_waits_for_a_lock_beyond_the_clients_timeout() -> None:
         writes = []
 
         async def hold(tx: Transaction) -> None:
-            await begin_bulk(tx, ["h"])
+            await AdapterTransaction(tx).begin_bulk(["h"])
             writes.append(asyncio.create_task(ask("HINCRBY h a 1")))
             await asyncio.wait(writes, timeout=0.2)
 

@@ -118,9 +118,9 @@ async def test_a_read_of_busy_keys_locks_at_most_a_few_registers(
             second, _ = await read(core, keys[len(keys) // 2 :], timeout)
             return first + second, False
 
-        in_transaction = AsyncMock(wraps=snapshots.read_versions)
+        in_transaction = AsyncMock(wraps=snapshots._read_versions)
         monkeypatch.setattr(snapshots, "read_with_tombstones", among_writes)
-        monkeypatch.setattr(snapshots, "read_versions", in_transaction)
+        monkeypatch.setattr(snapshots, "_read_versions", in_transaction)
         (reply,) = await ask.together(" ".join(["MGET", *register_keys, *plain_keys, *quiet_keys]))
 
         if registers > snapshots.KEYS_MAX:

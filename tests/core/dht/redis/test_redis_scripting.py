@@ -10,8 +10,10 @@ import pytest
 from cluster import Cluster
 from redis_callers import Caller
 
-from agi.core.dht.client.api.transactions import Transaction, read_ahead
+from agi.core.dht.client.api.adapter_transaction import AdapterTransaction
+from agi.core.dht.client.api.transactions import Transaction
 from agi.core.dht.errors import AccessDenied
+from agi.core.dht.protocol.registers.transaction_terms import KEYS_MAX
 from agi.core.dht.redis.commands import scripting
 from agi.core.dht.redis.commands.dispatch import run
 from agi.core.dht.redis.engine import atomic, executor
@@ -20,7 +22,7 @@ from agi.core.dht.redis.lua import runner
 from agi.core.dht.redis.lua.worker import KeyCopy, ScriptRequest
 from agi.core.dht.redis.lua.worker import run as run_here
 from agi.core.dht.redis.resp.replies import RedisError
-from agi.core.dht.transactions.attempt import KEYS_MAX, Attempt
+from agi.core.dht.transactions.attempt import Attempt
 from agi.core.dht.transactions.groups import FUNCTION_S
 from agi.core.dht.transactions.key_locks import KeyLocks
 
@@ -322,7 +324,7 @@ async def test_a_script_that_fails_on_absent_keys_is_not_rerun_for_each(monkeypa
     async def guarded(tx: Transaction, keys: list[str]) -> Any:
         if "k301" in keys:
             raise AccessDenied("this user may not read the key")
-        return await read_ahead(tx, keys)
+        return await AdapterTransaction(tx).read_ahead(keys)
 
     monkeypatch.setattr(atomic, "read_ahead", guarded)
     monkeypatch.setattr(atomic, "STEP_S", 60.0)
@@ -346,7 +348,7 @@ async def test_a_key_that_only_the_trial_run_uses_need_not_be_readable(monkeypat
     async def guarded(tx: Transaction, keys: list[str]) -> Any:
         if "secret" in keys:
             raise AccessDenied("this user may not read the key")
-        return await read_ahead(tx, keys)
+        return await AdapterTransaction(tx).read_ahead(keys)
 
     monkeypatch.setattr(atomic, "read_ahead", guarded)
     async with Cluster(1, factor=1) as cluster:
@@ -409,7 +411,7 @@ async def test_readers_do_not_abort_a_script_that_commits_slowly(
 
     beaten = asyncio.Event()
     reading = asyncio.Event()
-    monkeypatch.setattr("agi.core.dht.transactions.attempt.ONE_ROUND_KEYS", 0)
+    monkeypatch.setattr("agi.core.dht.protocol.registers.transaction_terms.ONE_ROUND_KEYS", 0)
     monkeypatch.setattr(KeyLocks, "_beat", late_beat)
     monkeypatch.setattr(Attempt, "_write_intents", slow_intents)
     async with Cluster(1, factor=1) as cluster:

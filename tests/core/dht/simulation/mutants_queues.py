@@ -43,10 +43,10 @@ from agi.core.dht.protocol.registers.queues import (
     NextJobs,
     QueueHead,
 )
+from agi.core.dht.protocol.registers.transaction_terms import ReadValue
 from agi.core.dht.queues import backup, leases, outbox
 from agi.core.dht.queues.keys import QueueKeys
 from agi.core.dht.queues.operations import LoadedJob, QueueSteps
-from agi.core.dht.transactions.read_set import ReadValue
 from lab.workloads.queues import BURSTS_EVERY, run_queues
 
 Plant = Callable[[], AbstractContextManager[Any]]

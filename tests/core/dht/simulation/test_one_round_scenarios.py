@@ -30,9 +30,10 @@ from agi.core.dht.protocol.registers.consensus import (
     state_of,
 )
 from agi.core.dht.protocol.registers.linked import with_link
+from agi.core.dht.protocol.registers.transaction_terms import NewValue
 from agi.core.dht.protocol.wire.messages import REPAIR, Op, RegisterAccepted, RegisterPrepare
 from agi.core.dht.runtime.tasks import answered
-from agi.core.dht.transactions.attempt import Attempt, NewValue
+from agi.core.dht.transactions.attempt import Attempt
 from lab.workloads.snapshots import merged_values
 
 NAME = b"t" * 16

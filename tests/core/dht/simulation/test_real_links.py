@@ -12,9 +12,9 @@ import pytest
 from agi.core.dht.client.batching.versions import Versions
 from agi.core.dht.errors import DHTError
 from agi.core.dht.node.handlers.progress import ProgressNotices
+from agi.core.dht.protocol.registers.transaction_terms import NewValue
 from agi.core.dht.protocol.wire.messages import EarlyResults, RegisterAccept, ReplicaWrite
 from agi.core.dht.testing import quiet_logs, run_simulation
-from agi.core.dht.transactions.attempt import NewValue
 from lab.healthy import in_new_process
 from lab.links.cells import MBIT, SITES, Cell, Site
 from lab.links.measure import cluster_at, measure

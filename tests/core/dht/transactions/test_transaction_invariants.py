@@ -14,8 +14,9 @@ from agi.core.dht.protocol.invariants import InvariantViolation
 from agi.core.dht.protocol.registers import transactions
 from agi.core.dht.protocol.registers.consensus import COMMIT, FORGET, PUT, TRY_ABORT, WRITE_INTENT, Intent, State
 from agi.core.dht.protocol.registers.operations import apply
+from agi.core.dht.protocol.registers.transaction_terms import NewValue
 from agi.core.dht.protocol.wire.messages import Op, OpResult, TransactionStep
-from agi.core.dht.transactions.attempt import Attempt, NewValue
+from agi.core.dht.transactions.attempt import Attempt
 
 pytestmark = [pytest.mark.usefixtures("two_phases"), pytest.mark.violates]
 FIRST = b"1" * 16

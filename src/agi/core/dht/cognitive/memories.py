@@ -13,15 +13,7 @@ from datetime import timedelta
 from typing import Any
 
 from agi.core.dht.client import Collection, DHTClient, Transaction
-from agi.core.dht.client.extension import (
-    check_dims,
-    check_no_overlap,
-    checked_k,
-    definition_key,
-    lease_of,
-    open_collection,
-    open_without_definition,
-)
+from agi.core.dht.client.extension import CollectionPrefix, lease_of
 from agi.core.dht.cognitive.atomic import transact_with_retries
 from agi.core.dht.cognitive.codec import Proto
 from agi.core.dht.cognitive.common import checked_client, checked_id, now_ms, read_all
@@ -33,6 +25,8 @@ from agi.core.dht.protocol.formats.vectors import (
     Definition,
     Vector,
     check_definition,
+    checked_k,
+    definition_key,
     dims_of,
     pack_definition,
     pack_item,
@@ -97,9 +91,9 @@ class MemoryIndex:
                 definition = (await self._collection(prefix)).definition
             except NotFound:
                 definition = new = _collection_definition(vector)
-                await check_no_overlap(self._client, prefix)
+                await CollectionPrefix(self._client, prefix).check_no_overlap()
                 with suppress(AccessDenied):  # Other dimensions would hide the embeddings of a loaded dump.
-                    await check_dims(self._client, prefix, new)
+                    await CollectionPrefix(self._client, prefix).check_dims(new)
             fields = {f"{field}={value}": True for field, value in labels(made) if field}
             name = next(name for name in values if name.startswith(prefix))
             values[name] = pack_item(fields, vectors_of(vector, definition.dims), definition.dims, b"")
@@ -215,7 +209,9 @@ class MemoryIndex:
         try:
             collection = await self._collection(prefix)
         except NotFound:
-            collection = await open_without_definition(self._client, prefix, _collection_definition(vector))
+            collection = await CollectionPrefix(self._client, prefix).open_without_definition(
+                _collection_definition(vector)
+            )
         where = {f"{field}={value}": True for field, value in given.items()}
         hits = {hit.key[TIME_DIGITS + 1 :]: hit for hit in await collection.search(vector, limit, where=where)}
         refs = await self.get_many(memory_type, hits)
@@ -232,7 +228,7 @@ class MemoryIndex:
             with suppress(NotFound, InvalidRequest):  # It was dropped, so it is opened again.
                 await lease_of(known).verify()
                 return known
-        known = self._collections[prefix] = await open_collection(self._client, prefix)
+        known = self._collections[prefix] = await self._client.collection(prefix)
         return known
 
     async def delete(self, memory_type: str, key: str) -> bool:

@@ -49,8 +49,8 @@ from agi.core.dht.cognitive.turns import (
 from agi.core.dht.errors import AlreadyExists, DHTError, InvalidRequest, NotFound, TimedOut, VersionConflict
 from agi.core.dht.parts.sessions import HEAD_PREFIX, chunk_key, chunk_names, index, indexes, named
 from agi.core.dht.proto.dht_cognitive_pb2 import Session, Turn, TurnIds, Turns
+from agi.core.dht.protocol.registers.transaction_terms import KEYS_MAX
 from agi.core.dht.runtime.retry import TIMEOUT_S, retry_until_known
-from agi.core.dht.transactions.attempt import KEYS_MAX
 from agi.core.dht.types import check_value, whole_number
 
 NEWEST = 20

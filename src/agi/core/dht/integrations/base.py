@@ -33,21 +33,20 @@ from weakref import WeakValueDictionary
 from agi.core.dht import system
 from agi.core.dht.client import DHTClient, SyncDHTClient
 from agi.core.dht.client.extension import (
-    CHUNK,
     addresses_of,
     connect_timeout_s,
     core_of,
-    next_of,
-    once_free,
     run_in_client_thread,
     runner_of,
-    store_identity,
     unwrap,
 )
 from agi.core.dht.errors import ClientClosed, DHTError, FolderUnusable, InvalidRequest
 from agi.core.dht.integrations.journal import SMALL_BYTES, Journal
 from agi.core.dht.integrations.keyspace import RETRY_FOR_S, OwnKeys, owner
 from agi.core.dht.local_mode.address import directory_of
+from agi.core.dht.local_mode.identity import store_identity
+from agi.core.dht.runtime.greenlets import once_free
+from agi.core.dht.runtime.iterators import CHUNK, next_of
 from agi.core.dht.runtime.loop_affinity import FORKED
 from agi.core.dht.runtime.native_threads import NativeExecutor
 from agi.core.dht.runtime.signal_handlers import result_of

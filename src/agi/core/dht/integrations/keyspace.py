@@ -26,25 +26,11 @@ from typing import Any, TypeVar
 from weakref import WeakKeyDictionary
 
 from agi.core.dht.client import DHTClient
-from agi.core.dht.client.extension import (
-    DELETE,
-    GET,
-    PUT,
-    BatchKind,
-    LargeValues,
-    PartsStore,
-    core_of,
-    new_op,
-    next_entries,
-    next_keys,
-    start_scan,
-    stored_values,
-)
+from agi.core.dht.client.extension import BatchKind, LargeValues, PartsStore, ScanCursor, core_of, stored_values
 from agi.core.dht.errors import (
     AccessDenied,
     BatchError,
     DHTError,
-    InvalidRequest,
     InvalidValue,
     OutcomeUnknown,
     VersionConflict,
@@ -54,7 +40,6 @@ from agi.core.dht.parts.escaping import part
 from agi.core.dht.parts.large import MARK, is_collectable
 from agi.core.dht.parts.prefix_tags import tagged, tagged_prefix_of
 from agi.core.dht.parts.reserved import RESERVED_PREFIXES, is_internal
-from agi.core.dht.protocol.registers.consensus import IF_VERSION, TOUCH
 from agi.core.dht.runtime.retry import is_retryable, retry_until_known
 from agi.core.dht.runtime.tasks import all_of
 from agi.core.dht.types import SCAN_LIMIT_MAX, VALUE_BYTES_MAX, Consistency, Entry
@@ -158,20 +143,21 @@ class OwnKeys:
     async def get(self, name: str) -> bytes | None:
         key = await self.start() + name
         return await self.call_with_retries(
-            lambda client, timeout: client.get(key, consistency=self.level(GET), timeout=timeout)
+            lambda client, timeout: client.get(key, consistency=self.level(BatchKind.GET), timeout=timeout)
         )
 
     async def exists(self, name: str) -> bool:
         key = await self.start() + name
         return await self.call_with_retries(
-            lambda client, timeout: client.exists(key, consistency=self.level(GET), timeout=timeout)
+            lambda client, timeout: client.exists(key, consistency=self.level(BatchKind.GET), timeout=timeout)
         )
 
     async def get_many(self, names: Iterable[str]) -> dict[str, bytes | None]:
         start = await self.start()
         keys = [start + name for name in names]
         found = await self._call_in_slices(
-            keys, lambda client, some, timeout: client.get_many(some, consistency=self.level(GET), timeout=timeout)
+            keys,
+            lambda client, some, timeout: client.get_many(some, consistency=self.level(BatchKind.GET), timeout=timeout),
         )
         return {key[len(start) :]: value for key, value in found.items()}
 
@@ -179,7 +165,10 @@ class OwnKeys:
         start = await self.start()
         keys = [start + name for name in names]
         found = await self._call_in_slices(
-            keys, lambda client, some, timeout: client.get_entries(some, consistency=self.level(GET), timeout=timeout)
+            keys,
+            lambda client, some, timeout: client.get_entries(
+                some, consistency=self.level(BatchKind.GET), timeout=timeout
+            ),
         )
         return {key[len(start) :]: entry and self._to_named_entry(entry) for key, entry in found.items()}
 
@@ -194,28 +183,31 @@ class OwnKeys:
     ) -> AsyncIterator[str]:
         """Yields the keys that begin with `under`. Both are relative to the integration's prefix."""
         before = await self.start()
-        span = start_scan(
+        span = ScanCursor.start(
             core_of(self._client()),
             before + under,
             start=None if start is None else before + start,
             end=None if end is None else before + end,
             page_size=page_size,
             reverse=reverse,
-            consistency=self.level(GET),
+            consistency=self.level(BatchKind.GET),
         )
         while not span.over:
-            for key in await self.call_with_retries(lambda client, _: next_keys(core_of(client), span)):
+            for key in await self.call_with_retries(lambda client, _: span.next_keys(core_of(client))):
                 if self.owns_key(key):
                     yield key[len(before) :]
 
     async def iterate_entries(self, under: str = "", *, page_size: int = SCAN_LIMIT_MAX) -> AsyncIterator[Entry]:
         """Yields the entries whose keys begin with `under`. `under` and each entry's `key` are relative to the
         integration's prefix."""
-        span = start_scan(
-            core_of(self._client()), await self.start() + under, page_size=page_size, consistency=self.level(GET)
+        span = ScanCursor.start(
+            core_of(self._client()),
+            await self.start() + under,
+            page_size=page_size,
+            consistency=self.level(BatchKind.GET),
         )
         while not span.over:
-            for entry in await self.call_with_retries(lambda client, _: next_entries(core_of(client), span)):
+            for entry in await self.call_with_retries(lambda client, _: span.next_entries(core_of(client))):
                 if self.owns_key(entry.key):
                     yield self._to_named_entry(entry)
 
@@ -226,17 +218,17 @@ class OwnKeys:
         its entry holds the manifest."""
         start = await self.start()
         last = None if end is None else start + end
-        span = start_scan(
+        span = ScanCursor.start(
             core_of(self._client()),
             start + under,
             end=last,
             page_size=page_size,
             reverse=reverse,
-            consistency=self.level(GET),
+            consistency=self.level(BatchKind.GET),
         )
         span.wants_manifests = True
         while not span.over:
-            page = await self.call_with_retries(lambda client, _: next_entries(core_of(client), span))
+            page = await self.call_with_retries(lambda client, _: span.next_entries(core_of(client)))
             yield [self._to_named_entry(entry) for entry in page if self.owns_key(entry.key)]
 
     # --- writing
@@ -252,7 +244,10 @@ class OwnKeys:
         versions = await self._call_in_slices(
             [*small],
             lambda client, some, timeout: client.put_many(
-                {key: small[key] for key in some}, ttl_seconds=ttl_seconds, consistency=self.level(PUT), timeout=timeout
+                {key: small[key] for key in some},
+                ttl_seconds=ttl_seconds,
+                consistency=self.level(BatchKind.PUT),
+                timeout=timeout,
             ),
         )
         for key in large:
@@ -289,21 +284,9 @@ class OwnKeys:
     async def touch_unchanged(self, entry: Entry, ttl_seconds: float) -> None:
         """Resets the TTL of an entry that was read, unless it has been written since."""
         key = await self.start() + entry.key
-
-        async def attempt(client: DHTClient, timeout: float | None) -> None:
-            op = new_op(key, TOUCH, ttl_seconds)
-            op.condition = IF_VERSION
-            op.version = entry.version
-            try:
-                with contextlib.suppress(VersionConflict):  # Otherwise the conflict would be retried.
-                    await core_of(client).execute(op, timeout)
-            except InvalidRequest as error:
-                # As in `DHTClient.touch`, a plain InvalidRequest means that the value is chunked.
-                if type(error) is not InvalidRequest:
-                    raise
-                await LargeValues(client).touch(key, ttl_seconds, timeout, entry.version)
-
-        await self.call_with_retries(attempt)
+        await self.call_with_retries(
+            lambda client, timeout: LargeValues(client).touch_unchanged(key, entry.version, ttl_seconds, timeout)
+        )
 
     async def renew(self, page: Iterable[Entry], until_ms: float) -> None:
         """Resets the TTL of the entries in a page of `iterate_stored`, except those that expire after `until_ms`."""
@@ -388,7 +371,9 @@ class OwnKeys:
     async def _delete(self, keys: list[str]) -> dict[str, bool]:
         return await self._call_in_slices(
             keys,
-            lambda client, some, timeout: client.delete_many(some, consistency=self.level(DELETE), timeout=timeout),
+            lambda client, some, timeout: client.delete_many(
+                some, consistency=self.level(BatchKind.DELETE), timeout=timeout
+            ),
         )
 
     async def _put_large(self, key: str, value: bytes, ttl_seconds: float | None) -> int:
@@ -438,7 +423,7 @@ class OwnKeys:
         """Returns whether the prefix holds keys written by versions before 0.7.0, and so must be used without a hash
         suffix. The first call records the answer in the cluster."""
         marker = _marker_key(self._prefix)
-        level = core_of(client).strong_level(GET)
+        level = core_of(client).strong_level(BatchKind.GET)
         with contextlib.suppress(AccessDenied):
             if (known := await client.get(marker, consistency=level)) is not None:
                 return known == HELD
@@ -471,7 +456,7 @@ class OwnKeys:
         their owner by a hash suffix, so it looks up which prefixes are registered in the cluster."""
         markers = {_marker_key(key[:end]): key[:end] for end in range(1, len(key) + 1) if key[:end] != self._prefix}
         try:
-            found = await client.get_many(markers, consistency=core_of(client).strong_level(GET))
+            found = await client.get_many(markers, consistency=core_of(client).strong_level(BatchKind.GET))
         except BatchError as error:
             if not any(isinstance(each, AccessDenied) for each in error.failed.values()):
                 raise

@@ -10,6 +10,7 @@ from typing import Any, NoReturn, Self
 
 from agi.core.dht.protocol.formats.record import HEADER, created_ms_of, expires_ms_of, hlc_of
 from agi.core.dht.protocol.hlc import physical_ms
+from agi.core.dht.types import Entry
 
 
 def _delegate_to_pair(function: Callable[..., Any]) -> Any:
@@ -136,3 +137,9 @@ def found(key: bytes, record: bytes, new: Any = tuple.__new__) -> DHTEntry:
     entry: ScannedEntry = new(ScannedEntry, (key.decode(), record[HEADER:]))
     entry._header = record[:HEADER]
     return entry
+
+
+def entry_of(key: str, record: bytes) -> Entry:
+    """Converts a stored record to a public `Entry`."""
+    hlc = hlc_of(record)
+    return Entry(key, record[HEADER:], hlc, expires_ms_of(record) or None, created_ms_of(record), physical_ms(hlc))

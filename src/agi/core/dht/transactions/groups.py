@@ -15,8 +15,9 @@ from collections.abc import Callable, Collection
 from typing import NamedTuple, TypeAlias
 
 from agi.core.dht.errors import ClockSkew, DHTError, OutcomeUnknown, StorageFull
+from agi.core.dht.protocol.registers.transaction_terms import KEYS_MAX, NewValue
 from agi.core.dht.runtime.call_clock import CallClock
-from agi.core.dht.transactions.attempt import KEYS_MAX, Attempt, NewValue
+from agi.core.dht.transactions.attempt import Attempt
 from agi.core.dht.transactions.steps import Conflict, StepRunner
 
 Writes: TypeAlias = dict[bytes, NewValue]

@@ -11,10 +11,11 @@ from collections.abc import Callable, Collection
 
 from agi.core.dht.errors import AccessDenied, OutcomeUnknown, Unavailable
 from agi.core.dht.protocol.registers import step_ops
+from agi.core.dht.protocol.registers.transaction_terms import ReadValue
 from agi.core.dht.protocol.wire.messages import OpResult
 from agi.core.dht.transactions.attempt_state import Deadline, Intents
 from agi.core.dht.transactions.heartbeats import Heartbeats, TransferHeartbeats
-from agi.core.dht.transactions.read_set import ReadSet, ReadValue
+from agi.core.dht.transactions.read_set import ReadSet
 from agi.core.dht.transactions.steps import Conflict, StepRunner, new_op_id, run_step
 from agi.core.dht.types import LOCK_PREFIX
 

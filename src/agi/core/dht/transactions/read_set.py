@@ -11,29 +11,10 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Collection, Iterable
-from typing import NamedTuple
 
-from agi.core.dht.protocol.formats.record import HEADER, WRITER, expires_ms_of, hlc_of
+from agi.core.dht.protocol.formats.record import hlc_of
+from agi.core.dht.protocol.registers.transaction_terms import ReadValue
 from agi.core.dht.transactions.known_versions import KnownVersions
-
-_NO_WRITER = bytes(8)
-
-
-class ReadValue(NamedTuple):
-    """An entry of the read set: a key's version, value and expiry, or version 0 and None if it was absent.
-    `is_register` means that the key is known to be under consensus."""
-
-    version: int
-    value: bytes | None
-    expires_ms: int = 0
-    is_register: bool = False
-
-    @classmethod
-    def of(cls, record: bytes | None) -> ReadValue:
-        if record is None:
-            return cls(0, None)
-        # A register is read as a record without a writer.
-        return cls(hlc_of(record), record[HEADER:], expires_ms_of(record), record[WRITER] == _NO_WRITER)
 
 
 class ReadSet:

@@ -123,11 +123,13 @@ def usage_by_segment(scan: ScanSizes, prefix: str, warn: Callable[[str], object]
 
 
 def _scan_sizes(client: SyncDHTClient, progress: ProgressBar, prefix: str) -> Iterator[tuple[str, int]]:
-    from agi.core.dht.client.extension import core_of, next_summaries, runner_of, start_scan, unwrap
+    from agi.core.dht.client.api.base import core_of
+    from agi.core.dht.client.api.scan import ScanCursor
+    from agi.core.dht.client.sync.bridge import runner_of, unwrap
 
     core = core_of(unwrap(client))
-    cursor = start_scan(core, prefix, page_size=SCAN_LIMIT_MAX)
+    cursor = ScanCursor.start(core, prefix, page_size=SCAN_LIMIT_MAX)
     while not cursor.over:
-        page = runner_of(client)(next_summaries(core, cursor))
+        page = runner_of(client)(cursor.next_summaries(core))
         progress.advance(len(page))
         yield from ((entry.key, len(entry.key.encode()) + large.size_of(entry.value)) for entry in page)

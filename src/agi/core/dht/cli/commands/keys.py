@@ -202,7 +202,7 @@ def _check_version(version: int | None, if_absent: bool = False) -> None:
     if if_absent and version is not None:
         raise click.BadParameter("--if-version cannot be combined with --if-absent")
     if version is not None:
-        from agi.core.dht.client.extension import checked_version
+        from agi.core.dht.client.arguments import checked_version
 
         checked_version(version)
 

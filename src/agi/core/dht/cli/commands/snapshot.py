@@ -15,19 +15,17 @@ from agi.core.dht.cli import options, output
 from agi.core.dht.cli.argument import argument
 from agi.core.dht.cli.connection import EARLY, cluster_options, connected, connection_options, json_option
 from agi.core.dht.cli.progress import ProgressBar
-from agi.core.dht.client.extension import (
-    ClusterRestore,
-    batches,
+from agi.core.dht.client.api.base import core_of
+from agi.core.dht.client.api.restore import ClusterRestore, batches
+from agi.core.dht.client.api.snapshots import (
     copy_snapshot,
-    core_of,
     delete_snapshot,
     is_complete,
     list_snapshots,
     named,
-    runner_of,
     unencrypted_nodes,
-    unwrap,
 )
+from agi.core.dht.client.sync.bridge import runner_of, unwrap
 from agi.core.dht.errors import BatchError, DHTError, InvalidRequest, KeyFileUnusable, StorageCorrupt
 from agi.core.dht.local_mode.address import directory_of
 from agi.core.dht.protocol.wire.snapshots import SnapshotInfo

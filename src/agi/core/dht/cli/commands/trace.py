@@ -11,7 +11,7 @@ import click
 from agi.core.dht import system
 from agi.core.dht.cli import output
 from agi.core.dht.cli.connection import addresses, cluster_options, connection_options, find_timeout_s
-from agi.core.dht.client.extension import core_of
+from agi.core.dht.client.api.base import core_of
 from agi.core.dht.errors import DHTError, InvalidRequest
 from agi.core.dht.observability.tracing import Parent
 from agi.core.dht.types import encode_key

@@ -10,7 +10,9 @@ import click
 from agi.core.dht.cli import output
 from agi.core.dht.cli.argument import argument
 from agi.core.dht.cli.connection import cluster_options, connected
-from agi.core.dht.client.extension import ClientCore, core_of, runner_of, unwrap
+from agi.core.dht.client.api.base import core_of
+from agi.core.dht.client.core.base import ClientCore
+from agi.core.dht.client.sync.bridge import runner_of, unwrap
 from agi.core.dht.protocol.hlc import physical_ms
 
 

@@ -12,7 +12,8 @@ from collections.abc import Iterable
 
 import xxhash
 
-from agi.core.dht.client.extension import ClientCore, PartsStore
+from agi.core.dht.client.api.parts import PartsStore
+from agi.core.dht.client.core.base import ClientCore
 from agi.core.dht.errors import DHTError, StorageCorrupt
 from agi.core.dht.parts import is_part
 from agi.core.dht.parts.reserved import PROCESS_PREFIXES, is_internal

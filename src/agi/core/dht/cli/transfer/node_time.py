@@ -14,11 +14,8 @@ if TYPE_CHECKING:
 
 def nodes_clock(client: SyncDHTClient) -> Callable[[], float]:
     """Returns a function that gives the nodes' Unix time in seconds. Raises Unavailable."""
-    from agi.core.dht.client.extension import (
-        core_of,  # The client is slow to import, and --help has no need.
-        runner_of,
-        unwrap,
-    )
+    from agi.core.dht.client.api.base import core_of  # The client is slow to import, and --help has no need.
+    from agi.core.dht.client.sync.bridge import runner_of, unwrap
 
     async def offset_s() -> float:
         if not (now_ms := core_of(unwrap(client)).time.expiry_ms()):

@@ -70,7 +70,8 @@ def download(client: SyncDHTClient, key: str, out: Path | None, fence: Fence | N
 def delete_with_chunks(client: SyncDHTClient, key: str) -> bool:
     """Deletes a value and its chunks now. Returns whether it existed."""
     # The client is slow to import, and --help has no need.
-    from agi.core.dht.client.extension import LargeValues, runner_of, unwrap
+    from agi.core.dht.client.api.large_values import LargeValues
+    from agi.core.dht.client.sync.bridge import runner_of, unwrap
 
     return runner_of(client)(LargeValues(unwrap(client)).delete(key))
 
@@ -79,14 +80,16 @@ def scan_sizes(client: SyncDHTClient, prefix: str, preview_bytes: int, **span: A
     """Yields the entries of a scan with the sizes of their values. A large value is cut off after `preview_bytes`."""
     # The client is slow to import, and --help has no need.
     from agi.core.dht.client import ValueReader
-    from agi.core.dht.client.extension import core_of, next_entries, runner_of, start_scan, unwrap
+    from agi.core.dht.client.api.base import core_of
+    from agi.core.dht.client.api.scan import ScanCursor
+    from agi.core.dht.client.sync.bridge import runner_of, unwrap
     from agi.core.dht.parts import large, reassembly
 
     inner = unwrap(client)
     run = runner_of(client)
-    cursor = replace(start_scan(core_of(inner), prefix, **span), wants_manifests=True)
+    cursor = replace(ScanCursor.start(core_of(inner), prefix, **span), wants_manifests=True)
     while not cursor.over:
-        for stored in run(next_entries(core_of(inner), cursor)):
+        for stored in run(cursor.next_entries(core_of(inner))):
             entry: Entry | None = stored
             size = None
             with contextlib.suppress(StorageCorrupt, VersionConflict):  # One value must not hide the keys after it.

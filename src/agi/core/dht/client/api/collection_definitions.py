@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Sequence
 
 from agi.core.dht.client.api.base import KeyValueClient, core_of
-from agi.core.dht.client.api.scan import next_entries, start_scan
+from agi.core.dht.client.api.scan import ScanCursor
 from agi.core.dht.errors import BatchError
-from agi.core.dht.protocol.formats.vectors import DEFINITIONS
+from agi.core.dht.protocol.formats.vectors import DEFINITIONS, definition_key
 from agi.core.dht.search.definitions import DefinitionStore
-from agi.core.dht.types import Consistency, encode_key
+from agi.core.dht.types import Consistency
 
 
 class Definitions(DefinitionStore):
@@ -30,9 +30,9 @@ class Definitions(DefinitionStore):
 
     async def scan(self, prefix: str) -> AsyncIterator[tuple[str, bytes]]:
         core = core_of(self._client)
-        cursor = start_scan(core, definition_key(prefix), consistency=self._level, timeout=self._timeout)
+        cursor = ScanCursor.start(core, definition_key(prefix), consistency=self._level, timeout=self._timeout)
         while not cursor.over:
-            for entry in await next_entries(core, cursor):
+            for entry in await cursor.next_entries(core):
                 yield entry.key[len(DEFINITIONS) :], entry.value
 
     async def create(self, prefix: str, value: bytes) -> int:
@@ -43,15 +43,3 @@ class Definitions(DefinitionStore):
 
     async def swap(self, prefix: str, old: bytes, new: bytes) -> None:
         await self._client.compare_and_set(definition_key(prefix), old, new, timeout=self._timeout)
-
-
-def definition_key(prefix: str) -> str:
-    return (DEFINITIONS + encode_key(prefix)).decode()
-
-
-async def check_no_overlap(client: KeyValueClient, prefix: str, timeout: float | None = None) -> None:
-    """Raises InvalidRequest if the prefix has no collection and an overlap with another collection forbids creating
-    one, even with `nests` (see `DefinitionStore.open`)."""
-    definitions = Definitions(client, timeout)
-    if await definitions.read([prefix]) == [None]:
-        await definitions.check_no_overlap(prefix, nests=True)

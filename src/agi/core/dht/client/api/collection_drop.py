@@ -7,13 +7,13 @@ from collections.abc import Awaitable, Callable
 import msgspec
 
 from agi.core.dht.client.api.base import KeyValueClient, core_of
-from agi.core.dht.client.api.collection_definitions import Definitions, definition_key
+from agi.core.dht.client.api.collection_definitions import Definitions
 from agi.core.dht.client.api.collection_lease import CONCURRENT_UPDATES, for_each, outlast_leases
 from agi.core.dht.client.api.parts import PartsStore
-from agi.core.dht.client.api.scan import next_entries, next_keys, start_scan
+from agi.core.dht.client.api.scan import ScanCursor
 from agi.core.dht.parts.large import inline_part
 from agi.core.dht.parts.reserved import RESERVED_PREFIXES, is_internal
-from agi.core.dht.protocol.formats.vectors import MARK, definition_of, pack_definition
+from agi.core.dht.protocol.formats.vectors import MARK, definition_key, definition_of, pack_definition
 from agi.core.dht.runtime.retry import exempt_from_load_shedding
 from agi.core.dht.types import Consistency, Entry
 
@@ -28,7 +28,7 @@ async def drop(client: KeyValueClient, prefix: str, chosen: Callable[[str], bool
     if await definitions.read([prefix]) == [None]:
         return False
     # Check the permissions first, because marking the definition hides the collection from all users.
-    await next_keys(core_of(client), start_scan(core_of(client), prefix, page_size=1, timeout=timeout))
+    await ScanCursor.start(core_of(client), prefix, page_size=1, timeout=timeout).next_keys(core_of(client))
     await client.delete(prefix + PERMISSION_PROBE_ITEM, timeout=timeout)
     nested = tuple(await definitions.nested_collections(prefix))
     drop_id = 1 + core_of(client).rng.getrandbits(48)
@@ -82,9 +82,11 @@ async def _strip_vectors(
     async def strip(key: str) -> None:
         await client.update(key, lambda value: b"" if value == items[key] else value, timeout=timeout, keep_ttl=True)
 
-    cursor = start_scan(core, prefix, page_size=CONCURRENT_UPDATES, consistency=Consistency.QUORUM, timeout=timeout)
+    cursor = ScanCursor.start(
+        core, prefix, page_size=CONCURRENT_UPDATES, consistency=Consistency.QUORUM, timeout=timeout
+    )
     while not cursor.over:
-        items = {entry.key: entry.value for entry in await next_entries(core, cursor) if entry.value.startswith(MARK)}
+        items = {entry.key: entry.value for entry in await cursor.next_entries(core) if entry.value.startswith(MARK)}
         if items and not await proceeds():
             return
         with exempt_from_load_shedding():  # No wait may follow that check (M13).

@@ -11,10 +11,9 @@ from typing import Any
 import msgspec
 
 from agi.core.dht.client.api.base import KeyValueClient, core_of
-from agi.core.dht.client.api.collection_definitions import definition_key
 from agi.core.dht.client.batching.write_lease import writing_under_lease
 from agi.core.dht.errors import BatchError, DHTError, InvalidRequest, NotFound, OutcomeUnknown, VersionConflict
-from agi.core.dht.protocol.formats.vectors import Definition, definition_of
+from agi.core.dht.protocol.formats.vectors import Definition, definition_key, definition_of
 from agi.core.dht.runtime.tasks import all_of
 from agi.core.dht.search.definitions import check_current
 from agi.core.dht.types import Consistency

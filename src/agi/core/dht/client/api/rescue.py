@@ -14,7 +14,7 @@ import msgspec
 
 from agi.core.dht.client.api.base import KeyValueClient, core_of
 from agi.core.dht.client.api.parts import EntryWithParts, PartsScan, PartsStore
-from agi.core.dht.client.api.scan import ScanCursor, start_scan
+from agi.core.dht.client.api.scan import ScanCursor
 from agi.core.dht.errors import DHTError, StorageCorrupt, Unavailable
 from agi.core.dht.protocol.access import before_reserved
 from agi.core.dht.queues.backup import EntryStore
@@ -121,7 +121,7 @@ class RescuingPartsStore(PartsStore):
         return await self._parts(list(keys), None)
 
     async def iterate_entries(self, prefix: str) -> AsyncIterator[Entry]:
-        span = replace(start_scan(self._core, prefix), wants_manifests=True)
+        span = replace(ScanCursor.start(self._core, prefix), wants_manifests=True)
         while not span.over:
             for entry in await self._next_entries(span):
                 yield entry

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 
+from agi.core.dht.client.api.collection_lease import CONCURRENT_UPDATES
 from agi.core.dht.errors import BatchError, DHTError, InvalidRequest, InvalidValue
 from agi.core.dht.parts.reassembly import read_attempts
+from agi.core.dht.runtime.iterators import next_of
 from agi.core.dht.runtime.tasks import all_of
 from agi.core.dht.types import Entry
 
@@ -35,6 +37,11 @@ class Rewriter:
             if not (raced := [entry.key for (entry, _), won in zip(changes, swapped, strict=True) if not won]):
                 return
             entries = [*filter(None, (await self.read(raced)).values())]
+
+    async def rewrite_all(self, entries: AsyncIterator[Entry]) -> None:
+        """Rewrites any number of entries, a page at a time."""
+        while page := await next_of(entries, CONCURRENT_UPDATES):
+            await self.rewrite(page)
 
     def finish(self, prefix: str = "") -> int:
         """Returns the number of changed values, or raises BatchError with the refused keys, without their prefix."""

@@ -16,12 +16,12 @@ from agi.core.dht.client.api.transaction_steps import ClientSteps
 from agi.core.dht.errors import ClockSkew, DHTError, InvalidRequest, OutcomeUnknown, TimedOut, VersionConflict
 from agi.core.dht.parts.large import MARK as LARGE
 from agi.core.dht.parts.reassembly import MANIFESTS, reassemble
+from agi.core.dht.protocol.registers.transaction_terms import BYTES_MAX, KEYS_MAX, UNCOMMITTED, NewValue, ReadValue
 from agi.core.dht.runtime.backoff import Backoff
 from agi.core.dht.runtime.call_clock import CallClock
-from agi.core.dht.transactions.attempt import BYTES_MAX, KEYS_MAX, OUTCOME_TIMEOUT_MIN_S, Attempt, NewValue
+from agi.core.dht.transactions.attempt import OUTCOME_TIMEOUT_MIN_S, Attempt
 from agi.core.dht.transactions.groups import FUNCTION_S, GroupMember, RunAlone, RunAloneWithoutLocks, Writes
 from agi.core.dht.transactions.heartbeats import HEARTBEAT_S
-from agi.core.dht.transactions.read_set import ReadValue
 from agi.core.dht.transactions.steps import Conflict
 from agi.core.dht.types import LOCK_PREFIX, encode_key
 
@@ -32,8 +32,6 @@ FIRST_WAIT_S = 0.5
 that only reads can pass. The Redis port, which reads ahead and nearly always writes, waits for half of its timeout."""
 YIELD_EVERY = 64
 """A function yields to the event loop after this many reads, even if all of them were repeated."""
-UNCOMMITTED = -1
-"""The version of a value that an earlier member of the same group has written."""
 
 
 class ConflictTimeout(TimedOut, VersionConflict):

@@ -11,14 +11,15 @@ from agi.core.dht.client.batching.batch import Batch
 from agi.core.dht.client.batching.bulk import in_parts
 from agi.core.dht.client.batching.options import CallOptions
 from agi.core.dht.client.batching.state_machine import GET
-from agi.core.dht.client.core.base import ClientCore, ReadKind, entry_of, results_of
+from agi.core.dht.client.core.base import ClientCore, ReadKind, results_of
 from agi.core.dht.errors import (
     OutcomeUnknown,
     Unavailable,
     from_wire,
 )
 from agi.core.dht.parts.reassembly import MANIFESTS
-from agi.core.dht.protocol.formats.record import EXPIRES, FLAGS, HEADER, SHRUNK, TOMBSTONE, hlc_of
+from agi.core.dht.protocol.entry import entry_of
+from agi.core.dht.protocol.formats.record import FLAGS, HEADER, SHRUNK, TOMBSTONE, hlc_of
 from agi.core.dht.protocol.registers.consensus import (
     NAME_BYTES,
     READ_VALUE,
@@ -29,9 +30,6 @@ from agi.core.dht.types import (
     Entry,
     encode_key,
 )
-
-ABSENT_FLAGS = ~EXPIRES
-"""The flags of which an absent key's record has one. A read returns a register's value as a plain record."""
 
 
 async def read_summary(

@@ -14,16 +14,15 @@ import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
 from typing import Any, Concatenate, Generic, NoReturn, ParamSpec, Protocol, TypeVar
 
-from agi.core.dht.client.sync import greenlets
 from agi.core.dht.errors import ClientClosed, DHTError
+from agi.core.dht.runtime import greenlets
+from agi.core.dht.runtime.iterators import CHUNK, next_of
 from agi.core.dht.runtime.loop_affinity import Unsendable
 
 P = ParamSpec("P")
 S_co = TypeVar("S_co", covariant=True)
 T = TypeVar("T")
 
-CHUNK = 100
-"""The number of items that a blocking iterator fetches from the client's thread at a time."""
 STEP_END_POLL_S = 0.001
 STEP_END_S = 10.0
 HELD_BY_PARENT = "this object cannot be used after a fork: get a new one from the client in this process"
@@ -161,16 +160,6 @@ def with_arguments_of(
         return functools.update_wrapper(init, other, ("__annotations__",), ())
 
     return given
-
-
-async def next_of(items: AsyncIterator[T], at_once: int = CHUNK) -> list[T]:
-    """Returns up to `at_once` further items, or an empty list at the end."""
-    some: list[T] = []
-    async for item in items:
-        some.append(item)
-        if len(some) == at_once:
-            break
-    return some
 
 
 async def _end(items: AsyncIterator[Any]) -> None:

@@ -6,19 +6,11 @@ import contextlib
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Self
 
-from agi.core.dht.client.api.large_values import (
-    Copy,
-    RangeReader,
-    ValueReader,
-    ValueWriter,
-    block_reader,
-    fail,
-    split_at_chunks,
-    write_all,
-)
+from agi.core.dht.client.api.large_values import Copy, RangeReader, ValueReader, ValueWriter, block_reader, fail
 from agi.core.dht.client.sync.bridge import CoroutineRunner, ReopenedAfterFork, SyncWrapper
 from agi.core.dht.client.sync.forwarders import ValueReaderForwarders
 from agi.core.dht.errors import ClientClosed, DHTError
+from agi.core.dht.parts.streaming import split_at_chunks, write_all
 
 if TYPE_CHECKING:
     from _typeshed import SupportsRead, SupportsWrite

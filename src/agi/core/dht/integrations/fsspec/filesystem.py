@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 from weakref import WeakKeyDictionary
 
-from agi.core.dht.client.extension import CONNECT_VARIABLE, STEP_BYTES, addresses_of, split_at_chunks, write_all
+from agi.core.dht.client.extension import addresses_of
 from agi.core.dht.integrations.base import SharedClient, in_thread, refuse_arguments
 from agi.core.dht.integrations.frameworks import needs
 from agi.core.dht.integrations.fsspec.downloads import Download
@@ -34,8 +34,9 @@ from agi.core.dht.integrations.fsspec.store import (
 )
 from agi.core.dht.local_mode.address import SCHEME
 from agi.core.dht.parts.large import size_of
+from agi.core.dht.parts.streaming import STEP_BYTES, split_at_chunks, write_all
 from agi.core.dht.runtime.tasks import all_of
-from agi.core.dht.types import Entry, seconds_of, ttl_to_ms
+from agi.core.dht.types import CONNECT_VARIABLE, Entry, seconds_of, ttl_to_ms
 
 with needs("fsspec"):
     from fsspec import register_implementation

@@ -20,16 +20,7 @@ from operator import itemgetter
 from typing import Any, TypeAlias, TypeVar
 
 from agi.core.dht.client import DHTClient, ValueReader, ValueWriter
-from agi.core.dht.client.extension import (
-    ChunkStore,
-    ClientCore,
-    LargeValues,
-    WriteTerms,
-    core_of,
-    next_summaries,
-    read_summary,
-    start_scan,
-)
+from agi.core.dht.client.extension import ChunkStore, ClientCore, LargeValues, ScanCursor, core_of, read_summary
 from agi.core.dht.errors import (
     AccessDenied,
     BatchError,
@@ -44,7 +35,7 @@ from agi.core.dht.parts.large import is_collectable, size_of
 from agi.core.dht.parts.reassembly import read_attempts
 from agi.core.dht.protocol.access import prefix_end
 from agi.core.dht.runtime.tasks import all_of
-from agi.core.dht.types import KEY_BYTES_MAX, SCAN_LIMIT_MAX, Consistency, Entry
+from agi.core.dht.types import KEY_BYTES_MAX, SCAN_LIMIT_MAX, Entry
 
 T = TypeVar("T")
 Expiry: TypeAlias = float | datetime | None
@@ -235,9 +226,7 @@ class FileStore(KeepsValues):
                 if is_collectable(key):
                     await client.delete(key, if_version=version, timeout=timeout)
                 else:
-                    await ChunkStore(client, timeout).replace(
-                        key, None, "", WriteTerms(Consistency.QUORUM, timeout, version=version)
-                    )
+                    await ChunkStore(client, timeout).delete_version(key, version)
 
         await self._keys.call_with_retries(attempt)
 
@@ -296,13 +285,13 @@ class FileStore(KeepsValues):
         The scan skips the content of each directory that is at the maximum depth.
         """
         start = await self._keys.start()
-        cursor = start_scan(core_of(self._dht), start + under + stem, page_size=8 * PAGE_KEYS_MIN)
+        cursor = ScanCursor.start(core_of(self._dht), start + under + stem, page_size=8 * PAGE_KEYS_MIN)
         directories: set[str] = set()
         files: list[dict[str, Any]] = []
         while not cursor.over:
             before = len(directories) + len(files)
             skipped = ""
-            for entry in await self._keys.call_with_retries(lambda client, _: next_summaries(core_of(client), cursor)):
+            for entry in await self._keys.call_with_retries(lambda client, _: cursor.next_summaries(core_of(client))):
                 name = entry.key[len(start) :]
                 skipped = ""
                 if not self._keys.owns_key(entry.key) or normalize_path(name) != name.removesuffix("/"):

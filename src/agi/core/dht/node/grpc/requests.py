@@ -21,10 +21,10 @@ from agi.core.dht.node.grpc.messages import (
 )
 from agi.core.dht.proto import dht_pb2 as pb
 from agi.core.dht.protocol.registers.consensus import PUT, QUEUE, READ_VALUE, REMOVE
+from agi.core.dht.protocol.registers.transaction_terms import KEYS_MAX
 from agi.core.dht.protocol.wire import messages, search_messages
 from agi.core.dht.queues.keys import QueueKeys
 from agi.core.dht.queues.records import checked_job_id
-from agi.core.dht.transactions.attempt import KEYS_MAX
 from agi.core.dht.types import LOCK_PREFIX, SCAN_LIMIT_MAX, Consistency, check_value, encode_key
 from agi.core.dht.watch.ranges import of_key, of_prefix
 

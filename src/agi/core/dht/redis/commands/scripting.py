@@ -8,6 +8,7 @@ from typing import Any
 
 from agi.core.dht.errors import AccessDenied
 from agi.core.dht.protocol.access import ENDS_CHANNEL, USER
+from agi.core.dht.protocol.registers.transaction_terms import KEYS_MAX
 from agi.core.dht.protocol.roles import permissions_of
 from agi.core.dht.redis.engine.atomic import Run, names_in, run_atomically
 from agi.core.dht.redis.engine.command_table import call
@@ -20,7 +21,6 @@ from agi.core.dht.redis.model.item import integer
 from agi.core.dht.redis.model.keyset import LoadedKeys
 from agi.core.dht.redis.model.values import key_of
 from agi.core.dht.redis.resp.replies import OK, EncodedReply, RedisError, error_of, format_argument, unknown_subcommand
-from agi.core.dht.transactions.attempt import KEYS_MAX
 
 FEW_KEYS = 16
 KEY_WAITS = 256

@@ -10,8 +10,9 @@ from collections.abc import Mapping
 from typing import Self
 
 from agi.core.dht.client import DHTClient
-from agi.core.dht.client.extension import ChunkStore, chunks_of, upload
+from agi.core.dht.client.extension import ChunkStore, LargeValues
 from agi.core.dht.errors import ClientClosed, OutcomeUnknown
+from agi.core.dht.parts.large import chunks_of
 from agi.core.dht.redis.model.item import ChunkedString, Item
 from agi.core.dht.redis.model.values import STRING_TYPES, dump
 from agi.core.dht.types import VALUE_BYTES_MAX
@@ -40,7 +41,7 @@ class Uploads:
                 value = dump(item.value)
                 if name not in self._made or self._made[name][0].value != value:
                     await self._release(name, is_used=False)
-                    manifest, work = await upload(self._client, name, value)
+                    manifest, work = await LargeValues(self._client).upload(name, value)
                     self._made[name] = ChunkedString(value, manifest), work
                 item.chunked = self._made[name][0]
 

@@ -18,13 +18,14 @@ from collections.abc import Collection
 from functools import partial
 from typing import NamedTuple, TypeAlias
 
-from agi.core.dht.client.extension import ABSENT_FLAGS, ClientCore, core_of, read_versions, read_with_tombstones
-from agi.core.dht.protocol.formats.record import FLAGS, HEADER, REGISTER, WRITER, hlc_of
+from agi.core.dht.client import Transaction
+from agi.core.dht.client.extension import AdapterTransaction, ClientCore, core_of, read_with_tombstones
+from agi.core.dht.protocol.formats.record import ABSENT_FLAGS, FLAGS, HEADER, REGISTER, WRITER, hlc_of
+from agi.core.dht.protocol.registers.transaction_terms import KEYS_MAX, ReadValue
 from agi.core.dht.redis.engine.executor import STEP_S, Executor
 from agi.core.dht.redis.resp.replies import error_of
 from agi.core.dht.runtime.backoff import Backoff
 from agi.core.dht.transactions import known_versions
-from agi.core.dht.transactions.attempt import KEYS_MAX
 
 EXACT_CHECKS = 8
 WIDE_EXACT_CHECKS = 2
@@ -153,7 +154,7 @@ class _RepeatedRead:
         if not keys or self._exact_checks_left > 0 or is_pausing:
             return {}
         seconds = max(self._read_s, self._left_s)
-        found = await self._store.client.transact(partial(read_versions, keys=keys), timeout=seconds)
+        found = await self._store.client.transact(partial(_read_versions, keys=keys), timeout=seconds)
         return {name: each.value for name, each in zip(keys, found, strict=True)}
 
 
@@ -163,3 +164,7 @@ def _remember(store: Executor, collect: _Collect) -> None:
         store.last_read.clear()
     if len(collect.names) <= known_versions.KEYS_MAX:
         store.last_read.update(zip(collect.names, collect.versions(), strict=True))
+
+
+async def _read_versions(tx: Transaction, keys: list[str]) -> list[ReadValue]:
+    return await AdapterTransaction(tx).read_versions(keys)

@@ -9,8 +9,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Collection
 
+from agi.core.dht.protocol.registers.transaction_terms import KEYS_MAX
 from agi.core.dht.redis.resp.replies import error_of
-from agi.core.dht.transactions.attempt import KEYS_MAX
 
 _TIMED_OUT = error_of("LOADING timed out waiting for an earlier write of these keys; nothing was written")
 
