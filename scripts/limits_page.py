@@ -7,9 +7,11 @@ import sys
 
 from agi.core.dht import types
 from agi.core.dht.client import async_client
-from agi.core.dht.client.api import large_values, semaphores, snapshots
-from agi.core.dht.client.api import membership as membership_calls
+from agi.core.dht.client.api import large_values
 from agi.core.dht.client.api import scan as client_scan
+from agi.core.dht.client.api.admin import membership as membership_calls
+from agi.core.dht.client.api.admin import snapshots
+from agi.core.dht.client.api.locks import semaphores
 from agi.core.dht.client.batching import batch, flow_control
 from agi.core.dht.client.core import read_modify_write
 from agi.core.dht.client.queues import periodic, queue, results, submissions, worker
@@ -19,7 +21,8 @@ from agi.core.dht.coordinator import consensus, requests, scan, search, writes
 from agi.core.dht.coordinator import locks as lock_lines
 from agi.core.dht.launch import member
 from agi.core.dht.membership import joins, migration
-from agi.core.dht.node import chunk_gc, held_requests, node, queue_stats
+from agi.core.dht.node import held_requests, node, queue_stats
+from agi.core.dht.node.garbage import chunk_gc
 from agi.core.dht.node.grpc import health, messages, receipts, service, streams
 from agi.core.dht.node.grpc import jobs as grpc_jobs
 from agi.core.dht.node.grpc import locks as grpc_locks

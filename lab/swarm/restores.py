@@ -9,8 +9,8 @@ from collections.abc import Awaitable, Callable
 
 from agi.core.dht.backup.merge import SnapshotMerge
 from agi.core.dht.client import DHTClient
+from agi.core.dht.client.api.admin.restore import ClusterRestore, batches
 from agi.core.dht.client.api.base import core_of
-from agi.core.dht.client.api.restore import ClusterRestore, batches
 from agi.core.dht.protocol.registers.consensus import state_of
 from agi.core.dht.protocol.roles import TABLE_KEY
 from agi.core.dht.replica.identity import Ledger

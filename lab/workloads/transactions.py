@@ -15,8 +15,8 @@ from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
 from agi.core.dht.client import DHTClient
-from agi.core.dht.client.api.adapter_transaction import AdapterTransaction
 from agi.core.dht.client.api.transactions import Transaction, read_committed
+from agi.core.dht.client.api.transactions.adapter import AdapterTransaction
 from agi.core.dht.errors import ClockSkew, DHTError, InvalidRequest, Unavailable, VersionConflict
 from agi.core.dht.protocol.formats.record import FLAGS, HELD
 from agi.core.dht.protocol.registers.transaction_terms import BULK_WINDOW, UNCOMMITTED

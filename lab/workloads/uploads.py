@@ -27,7 +27,7 @@ from agi.core.dht.client import DHTClient
 from agi.core.dht.client.api import large_values
 from agi.core.dht.client.api.base import core_of
 from agi.core.dht.errors import DHTError, OutcomeUnknown, StorageCorrupt, from_wire
-from agi.core.dht.node import chunk_gc
+from agi.core.dht.node.garbage import chunk_gc
 from agi.core.dht.node.grpc import streams
 from agi.core.dht.node.grpc.service import Service
 from agi.core.dht.parts.large import CHUNK_PREFIX, ChunkNames, head_of

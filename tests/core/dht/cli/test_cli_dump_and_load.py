@@ -15,7 +15,7 @@ from agi.core.dht import SyncDHTClient
 from agi.core.dht.cli.commands import dump, load
 from agi.core.dht.cli.transfer import changes, repeats
 from agi.core.dht.cli.transfer.rows import LoadItem
-from agi.core.dht.client.api.snapshots import SnapshotRound
+from agi.core.dht.client.api.admin.snapshots import SnapshotRound
 from agi.core.dht.errors import Unavailable
 from agi.core.dht.storage.dir_lock import in_use
 from agi.core.dht.storage.files import location_of

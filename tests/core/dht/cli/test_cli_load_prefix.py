@@ -11,7 +11,7 @@ from redis_callers import Caller, empty_cache, pairs, quiet
 
 from agi.core.dht.cli.transfer.missing_parts import MissingParts
 from agi.core.dht.cli.transfer.rows import Columns, LoadItem
-from agi.core.dht.node.orphan_gc import OrphanCollector
+from agi.core.dht.node.garbage.orphan_gc import OrphanCollector
 from agi.core.dht.parts import journals, large
 from agi.core.dht.proto.dht_cognitive_pb2 import Session
 

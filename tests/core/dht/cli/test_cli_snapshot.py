@@ -32,8 +32,8 @@ from agi.core.dht.backup.directory import BackupDirectory
 from agi.core.dht.backup.reader import OpenDatabases, open_snapshot
 from agi.core.dht.cli import node_queries
 from agi.core.dht.cli.commands.console import ClientBackend
-from agi.core.dht.client.api import restore, snapshots
-from agi.core.dht.client.api.snapshots import list_snapshots
+from agi.core.dht.client.api.admin import restore, snapshots
+from agi.core.dht.client.api.admin.snapshots import list_snapshots
 from agi.core.dht.client.cluster.connections import Connections
 from agi.core.dht.node.http.prometheus import NodeSamples
 from agi.core.dht.parts.redis_trees import NODE_PREFIX
@@ -62,7 +62,7 @@ ACCOUNTS = [f"account:{number}" for number in range(6)]
 @pytest.fixture
 def nodes_on_disk(tmp_path, monkeypatch):
     # By default a snapshot leaves out a node that pauses 50 ms after the majority, as one may on a busy machine.
-    monkeypatch.setattr("agi.core.dht.client.api.snapshots.PAUSE_GRACE_S", 2.0)
+    monkeypatch.setattr("agi.core.dht.client.api.admin.snapshots.PAUSE_GRACE_S", 2.0)
     numbers = itertools.count()
 
     def make(count, key_files=(), wal_sync=WalSync.NONE, **options):

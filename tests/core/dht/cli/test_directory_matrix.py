@@ -16,7 +16,7 @@ import pytest
 from waiting import blocking_until, result_of, until
 
 from agi.core.dht import DHTClient, DHTError, SyncDHTClient, cli
-from agi.core.dht.client.api.restore import ClusterRestore
+from agi.core.dht.client.api.admin.restore import ClusterRestore
 from agi.core.dht.config import load_config
 from agi.core.dht.errors import ConnectFailed, FolderUnusable
 from agi.core.dht.local_mode import autostart

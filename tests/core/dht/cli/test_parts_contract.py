@@ -18,7 +18,7 @@ from redis_callers import Caller, empty_cache, pairs, quiet
 from agi.core.dht import DHTClient, Parts
 from agi.core.dht.cognitive import MemoryIndex, Sessions
 from agi.core.dht.integrations import journal
-from agi.core.dht.node.orphan_gc import OrphanCollector
+from agi.core.dht.node.garbage.orphan_gc import OrphanCollector
 from agi.core.dht.parts import OWN, declared, journals, large, memories, redis_lists, redis_trees, sessions
 from agi.core.dht.queues import backup
 from lab.chunked import put_chunked

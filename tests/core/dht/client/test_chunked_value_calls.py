@@ -44,7 +44,7 @@ NEW = OLD[::-1]
 SHORT = OLD[:5000]
 """A value that `put_chunked` splits once the fixture `small_chunks` is in use."""
 
-FOR_OPERATORS = (".api.membership", ".api.repair", ".api.snapshots", ".api.status")
+FOR_OPERATORS = (".api.admin.membership", ".api.admin.repair", ".api.admin.snapshots", ".api.admin.status")
 WITHOUT_VALUES = {
     *("open", "connect", "close", "config", "ring", "on_member_status"),
     *("lock", "try_lock", "lock_status", "semaphore", "barrier", "all_gather", "queues"),

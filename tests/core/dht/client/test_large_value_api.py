@@ -16,9 +16,10 @@ from cluster import WAIT_S, Cluster
 from waiting import until
 
 from agi.core.dht import ClientClosed, DHTClient, InvalidKey, InvalidTTL, InvalidValue, StorageCorrupt, Unavailable
-from agi.core.dht.client.api import chunk_store, large_values, scan
+from agi.core.dht.client.api import large_values, scan
 from agi.core.dht.client.api.base import core_of
-from agi.core.dht.client.api.chunk_store import ChunkStore
+from agi.core.dht.client.api.large_values import chunk_store
+from agi.core.dht.client.api.large_values.chunk_store import ChunkStore
 from agi.core.dht.errors import BatchError, OutcomeUnknown, StorageFull
 from agi.core.dht.parts.large import OUTLIVE_S, WORK_PREFIX
 from agi.core.dht.parts.reassembly import MANIFESTS

@@ -15,8 +15,8 @@ from cluster import Cluster
 
 from agi.core.dht import ConfigError, Consistency, DHTClient, InvalidKey, parts
 from agi.core.dht.client.api import large_values
+from agi.core.dht.client.api.admin.rescue import RescuingPartsStore
 from agi.core.dht.client.api.parts import EntryWithParts, PartsStore
-from agi.core.dht.client.api.rescue import RescuingPartsStore
 from agi.core.dht.client.api.scan import ScanCursor
 from agi.core.dht.cognitive import Sessions
 from agi.core.dht.parts.large import CHUNKS, MARK, chunk_prefix, new_id

@@ -10,9 +10,9 @@ from cluster import Cluster
 from queue_crashes import cut_off, in_virtual_time
 
 from agi.core.dht import FenceRejected, InvalidRequest, LockHeld, LockLost
-from agi.core.dht.client.api import semaphore_slots
-from agi.core.dht.client.api.semaphore_holders import Survey
-from agi.core.dht.client.api.semaphores import Semaphore
+from agi.core.dht.client.api.locks import semaphore_slots
+from agi.core.dht.client.api.locks.semaphore_holders import Survey
+from agi.core.dht.client.api.locks.semaphores import Semaphore
 
 
 def now() -> float:

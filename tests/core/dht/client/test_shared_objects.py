@@ -12,7 +12,8 @@ from cluster import Cluster
 from waiting import HANG_S, blocking_until
 
 from agi.core.dht import InvalidRequest
-from agi.core.dht.client.api import large_values, transaction_runs
+from agi.core.dht.client.api import large_values
+from agi.core.dht.client.api.transactions import runs as transaction_runs
 from agi.core.dht.parts import streaming
 from lab.chunked import put_chunked
 

@@ -12,7 +12,7 @@ from collections.abc import AsyncIterator, Iterator
 import pytest
 
 from agi.core.dht import DHTClient
-from agi.core.dht.client.api import transaction_steps
+from agi.core.dht.client.api.transactions import steps as transaction_steps
 from agi.core.dht.local import LocalCluster
 from agi.core.dht.protocol.registers.transaction_terms import NewValue
 from agi.core.dht.transactions.steps import Conflict

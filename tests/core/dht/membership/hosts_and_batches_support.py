@@ -19,7 +19,7 @@ def two_per_host(monkeypatch: pytest.MonkeyPatch) -> None:
         name = address.rpartition(":")[0]
         return f"h{int(name[1:]) // 2}" if name[0] == "n" else name
 
-    for module in ("ring.hosts", "membership.joins", "client.api.membership", "node.lifecycle.leave"):
+    for module in ("ring.hosts", "membership.joins", "client.api.admin.membership", "node.lifecycle.leave"):
         monkeypatch.setattr(f"agi.core.dht.{module}.host_of", host_of)
 
 

@@ -16,7 +16,7 @@ from membership.hosts_and_batches_support import (
 )
 from waiting import until
 
-from agi.core.dht.client.api.membership import host_named
+from agi.core.dht.client.api.admin.membership import host_named
 from agi.core.dht.observability.cluster_state import ClusterState, remedies
 from agi.core.dht.system import quote
 

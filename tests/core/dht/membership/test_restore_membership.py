@@ -10,8 +10,8 @@ from cluster import Cluster
 from membership.changes_support import HASTY
 from waiting import until
 
+from agi.core.dht.client.api.admin.restore import ClusterRestore
 from agi.core.dht.client.api.base import core_of
-from agi.core.dht.client.api.restore import ClusterRestore
 from agi.core.dht.errors import DHTError
 from agi.core.dht.protocol.formats.record import pack
 from agi.core.dht.protocol.hlc import from_ms

@@ -11,7 +11,7 @@ from membership.changes_support import HASTY, KEYS, blocked, filled, placed
 from structlog.testing import capture_logs
 from waiting import until
 
-from agi.core.dht.client.api.membership import ChangeMonitor
+from agi.core.dht.client.api.admin.membership import ChangeMonitor
 from agi.core.dht.errors import ChangeRefused, InvalidRequest, Removed
 from agi.core.dht.membership.joins import Joiner
 from agi.core.dht.ring import token_bytes
@@ -237,7 +237,7 @@ def test_aborted_disk_replacement_restores_the_old_disk() -> None:
 
 
 async def test_the_progress_of_a_change_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("agi.core.dht.client.api.membership.PROGRESS_S", 0.0)
+    monkeypatch.setattr("agi.core.dht.client.api.admin.membership.PROGRESS_S", 0.0)
     monkeypatch.setattr("agi.core.dht.membership.changes.PROGRESS_LOG_S", 0.05)
     async with Cluster(4) as cluster:
         client = await filled(cluster)

@@ -11,8 +11,8 @@ from cluster import Cluster
 from waiting import until
 
 from agi.core.dht import DHTClient, Unavailable
-from agi.core.dht.node import chunk_gc
-from agi.core.dht.node.orphan_gc import OrphanCollector
+from agi.core.dht.node.garbage import chunk_gc
+from agi.core.dht.node.garbage.orphan_gc import OrphanCollector
 from agi.core.dht.parts.large import CHUNK_PREFIX, MARK, LargeHead, chunk_prefix, new_id, packed, work_under
 
 GRACE_MS = int(chunk_gc.GRACE_S * 1000)
@@ -124,7 +124,7 @@ async def test_an_unreadable_key_stops_neither_collector(monkeypatch: pytest.Mon
     monkeypatch.setattr(OrphanCollector, "_read", failing)
     monkeypatch.setattr(chunk_gc, "GRACE_S", 0)
     monkeypatch.setattr(chunk_gc, "READ_KEYS", 1)
-    monkeypatch.setattr("agi.core.dht.node.orphan_gc.PAGE_KEYS", 5)
+    monkeypatch.setattr("agi.core.dht.node.garbage.orphan_gc.PAGE_KEYS", 5)
     async with Cluster(1, factor=1) as cluster:
         client = await cluster.client()
         (node,) = cluster.living()

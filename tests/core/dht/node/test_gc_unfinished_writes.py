@@ -15,10 +15,10 @@ from waiting import until
 from agi.core.dht import DHTClient
 from agi.core.dht.client.api import large_values
 from agi.core.dht.client.api.base import core_of
-from agi.core.dht.client.api.chunk_store import ChunkStore
+from agi.core.dht.client.api.large_values.chunk_store import ChunkStore
 from agi.core.dht.integrations.journal import Journal
-from agi.core.dht.node import chunk_gc
-from agi.core.dht.node.orphan_gc import OrphanCollector
+from agi.core.dht.node.garbage import chunk_gc
+from agi.core.dht.node.garbage.orphan_gc import OrphanCollector
 from agi.core.dht.node.queue_store import NodeQueueStore
 from agi.core.dht.parts.large import LargeHead, new_id, packed
 from agi.core.dht.protocol.wire.messages import RegisterAccept

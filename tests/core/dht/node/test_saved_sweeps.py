@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 from cluster import Cluster
 
-from agi.core.dht.node import chunk_gc
+from agi.core.dht.node.garbage import chunk_gc
 from agi.core.dht.storage.base import RecordBatch
 
 SAVED = json.loads(Path(__file__).with_name("sweeps_of_0.9.1.json").read_text("utf-8"))

@@ -12,7 +12,7 @@ from queue_scenarios import run_all
 from waiting import HANG_S, NEVER_S
 
 from agi.core.dht import InvalidRequest, TimedOut, Transaction
-from agi.core.dht.client.api import transaction_runs
+from agi.core.dht.client.api.transactions import runs as transaction_runs
 from agi.core.dht.client.queues import transactions as effects
 from agi.core.dht.protocol.registers.transaction_terms import KEYS_MAX
 from agi.core.dht.transactions import groups

@@ -10,7 +10,7 @@ import pytest
 from cluster import Cluster
 from redis_callers import Caller, empty_cache, quiet, referenced
 
-from agi.core.dht.node.orphan_gc import OrphanCollector
+from agi.core.dht.node.garbage.orphan_gc import OrphanCollector
 from agi.core.dht.parts import parts_of
 from agi.core.dht.parts.redis_lists import CHUNK_PREFIX
 from agi.core.dht.protocol.formats.chunked_list import MEMBERS

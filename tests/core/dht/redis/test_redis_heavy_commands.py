@@ -11,9 +11,9 @@ from cluster import Cluster
 from redis_callers import Caller, empty_cache, pairs
 
 from agi.core.dht import TimedOut
-from agi.core.dht.client.api.adapter_transaction import AdapterTransaction
 from agi.core.dht.client.api.base import core_of
 from agi.core.dht.client.api.transactions import Transaction
+from agi.core.dht.client.api.transactions.adapter import AdapterTransaction
 from agi.core.dht.redis.engine import atomic, executor, trees
 from agi.core.dht.redis.engine.chunks import ChunkStore
 from agi.core.dht.redis.model import keyset, tree

@@ -16,7 +16,7 @@ from redis_callers import Caller, as_port_client, empty_cache, node_keys, pairs,
 from agi.core.dht import AccessDenied, DHTClient
 from agi.core.dht.cli.transfer.rows import Columns
 from agi.core.dht.client.api.parts import EntryWithParts
-from agi.core.dht.node.orphan_gc import OrphanCollector
+from agi.core.dht.node.garbage.orphan_gc import OrphanCollector
 from agi.core.dht.parts.redis_trees import NODE_PREFIX, nodes_under
 from agi.core.dht.protocol.roles import Role, RoleCommand, pack
 from agi.core.dht.redis import read

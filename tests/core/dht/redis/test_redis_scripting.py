@@ -10,8 +10,8 @@ import pytest
 from cluster import Cluster
 from redis_callers import Caller
 
-from agi.core.dht.client.api.adapter_transaction import AdapterTransaction
 from agi.core.dht.client.api.transactions import Transaction
+from agi.core.dht.client.api.transactions.adapter import AdapterTransaction
 from agi.core.dht.errors import AccessDenied
 from agi.core.dht.protocol.registers.transaction_terms import KEYS_MAX
 from agi.core.dht.redis.commands import scripting

@@ -13,7 +13,7 @@ from cluster import Cluster, HostClock
 from redis_callers import Caller, quiet
 
 from agi.core.dht import Unavailable
-from agi.core.dht.node.orphan_gc import OrphanCollector
+from agi.core.dht.node.garbage.orphan_gc import OrphanCollector
 from agi.core.dht.parts import parts_of
 from agi.core.dht.parts.redis_lists import CHUNK_PREFIX
 from agi.core.dht.redis.engine.chunks import ChunkStore

@@ -14,7 +14,7 @@ from redis_callers import Caller, empty_cache, node_keys, pairs, quiet, referenc
 
 from agi.core.dht import InvalidRequest, StorageCorrupt, Unavailable
 from agi.core.dht.errors import BatchError, OutcomeUnknown
-from agi.core.dht.node.orphan_gc import OrphanCollector
+from agi.core.dht.node.garbage.orphan_gc import OrphanCollector
 from agi.core.dht.parts import is_inner, redis_lists
 from agi.core.dht.parts.redis_trees import nodes_under
 from agi.core.dht.protocol.access import Permissions

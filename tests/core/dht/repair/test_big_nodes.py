@@ -11,7 +11,7 @@ import pytest
 from cluster import Cluster, KeptStore
 from waiting import until
 
-from agi.core.dht.client.api import membership
+from agi.core.dht.client.api.admin import membership
 from agi.core.dht.errors import TimedOut
 from agi.core.dht.node import compaction
 from agi.core.dht.node.lifecycle import leave

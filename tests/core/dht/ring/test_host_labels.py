@@ -9,7 +9,7 @@ from itertools import combinations
 import pytest
 from msgspec.structs import replace
 
-from agi.core.dht.client.api.membership import host_named
+from agi.core.dht.client.api.admin.membership import host_named
 from agi.core.dht.ring.hosts import by_host, can_spread, host_of, labelled, misplaced, spare_hosts
 from agi.core.dht.ring.topology import Member, Topology, choose_voters
 from agi.core.dht.ring.transition import has_quorum

@@ -120,7 +120,7 @@ def ties_cut_anywhere() -> AbstractContextManager[Any]:
 
 def lease_not_awaited() -> AbstractContextManager[Any]:
     """M13: a drop waits until every lease on the definition has ended. Here it deletes the items at once."""
-    return mock.patch("agi.core.dht.client.api.collection_lease.LEASE_MARGIN", 0)
+    return mock.patch("agi.core.dht.client.api.search.lease.LEASE_MARGIN", 0)
 
 
 SEARCH_MUTANTS: dict[str, tuple[Plant, int, Profile | None]] = {

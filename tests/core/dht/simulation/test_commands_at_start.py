@@ -7,9 +7,9 @@ from collections.abc import Awaitable, Callable
 import pytest
 
 from agi.core.dht.client import DHTClient
+from agi.core.dht.client.api.admin.restore import ClusterRestore
+from agi.core.dht.client.api.admin.snapshots import list_snapshots
 from agi.core.dht.client.api.base import core_of
-from agi.core.dht.client.api.restore import ClusterRestore
-from agi.core.dht.client.api.snapshots import list_snapshots
 from agi.core.dht.node.auth import role_table
 from agi.core.dht.node.handlers.queries import HOLD_S
 from agi.core.dht.protocol.access import ADMIN, NODE, USER, Principal

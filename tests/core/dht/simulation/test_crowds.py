@@ -8,7 +8,7 @@ from unittest.mock import patch
 import pytest
 
 from agi.core.dht import InvalidRequest, LockHeld, OutcomeUnknown
-from agi.core.dht.client.api.semaphore_holders import Survey, Surveyor
+from agi.core.dht.client.api.locks.semaphore_holders import Survey, Surveyor
 from agi.core.dht.queues.tickets import Tickets, tickets_of
 from agi.core.dht.testing import quiet_logs, run_simulation
 from lab.failover import crowds

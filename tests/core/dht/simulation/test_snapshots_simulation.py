@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from waiting import until
 
 from agi.core.dht.backup.merge import SnapshotMerge
-from agi.core.dht.client.api.snapshots import SnapshotRound
+from agi.core.dht.client.api.admin.snapshots import SnapshotRound
 from agi.core.dht.errors import Unavailable
 from agi.core.dht.node.snapshots import UNUSED_S, YIELD_AFTER_S, SnapshotBarrier
 from agi.core.dht.protocol.formats.record import TOMBSTONE, pack

@@ -125,7 +125,7 @@ def test_the_mix_makes_every_public_call(monkeypatch):
 def test_every_size_constant_is_varied_or_exempt():
     found = set()
     for path in (path for package in SIMULATED for path in (PACKAGE / package).rglob("*.py")):
-        module = ".".join(path.relative_to(PACKAGE).with_suffix("").parts)
+        module = ".".join(path.relative_to(PACKAGE).with_suffix("").parts).removesuffix(".__init__")
         assigned = [node for node in ast.parse(path.read_text()).body if isinstance(node, ast.Assign)]
         names = [each.id for node in assigned for each in ast.walk(node.targets[0]) if isinstance(each, ast.Name)]
         found |= {f"{module}.{name}" for name in names if SIZE.fullmatch(name) and not TIME.search(name)}

@@ -18,7 +18,7 @@ from upgrades.upgrade_support import Mixed, _with
 from waiting import HANG_S
 
 from agi.core.dht import DHTClient
-from agi.core.dht.client.api.membership import ChangeMonitor
+from agi.core.dht.client.api.admin.membership import ChangeMonitor
 from lab.releases import RELEASE, export
 
 pytestmark = pytest.mark.heavy

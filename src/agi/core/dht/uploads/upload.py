@@ -1,9 +1,9 @@
 """The protocol by which a large value is uploaded (parts/large.py): a work record, the chunks, and last the manifest.
 
 The work record is a lease on the chunks. It remains if the upload is interrupted, and the nodes collect it with its
-chunks once it is ABANDONED_MS old (node/chunk_gc.py). Old records are renewed and deleted conditionally, so only one of
-the two succeeds. The write of the manifest carries a deadline before the end of the lease, which the key's coordinator
-checks, so a writer may pause at any point.
+chunks once it is ABANDONED_MS old (node/garbage/chunk_gc.py). Old records are renewed and deleted conditionally, so
+only one of the two succeeds. The write of the manifest carries a deadline before the end of the lease, which the key's
+coordinator checks, so a writer may pause at any point.
 """
 
 from __future__ import annotations

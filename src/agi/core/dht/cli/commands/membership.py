@@ -280,7 +280,7 @@ def _resolve(client: SyncDHTClient, given: str, host: bool) -> str:
 
 def _members_named(name: str, host: bool, topology: ClusterTopology) -> list[MemberInfo]:
     """Returns the member `name`, or with `host` all members on that host in the order of their ports."""
-    from agi.core.dht.client.api.membership import host_named
+    from agi.core.dht.client.api.admin.membership import host_named
 
     if not host:
         return [member for member in topology["members"] if member["node_id"] == name]
@@ -365,7 +365,7 @@ def wait_healthy(wait: float | None) -> None:
 
         agi-dht wait-healthy --timeout 120
     """
-    from agi.core.dht.client.api.membership import HEALING_STALL_S
+    from agi.core.dht.client.api.admin.membership import HEALING_STALL_S
     from agi.core.dht.observability.cluster_state import NOT_CHECKED, too_few
     from agi.core.dht.observability.humanize import shows_progress
 

@@ -15,9 +15,8 @@ from agi.core.dht.cli import options, output
 from agi.core.dht.cli.argument import argument
 from agi.core.dht.cli.connection import EARLY, cluster_options, connected, connection_options, json_option
 from agi.core.dht.cli.progress import ProgressBar
-from agi.core.dht.client.api.base import core_of
-from agi.core.dht.client.api.restore import ClusterRestore, batches
-from agi.core.dht.client.api.snapshots import (
+from agi.core.dht.client.api.admin.restore import ClusterRestore, batches
+from agi.core.dht.client.api.admin.snapshots import (
     copy_snapshot,
     delete_snapshot,
     is_complete,
@@ -25,6 +24,7 @@ from agi.core.dht.client.api.snapshots import (
     named,
     unencrypted_nodes,
 )
+from agi.core.dht.client.api.base import core_of
 from agi.core.dht.client.sync.bridge import runner_of, unwrap
 from agi.core.dht.errors import BatchError, DHTError, InvalidRequest, KeyFileUnusable, StorageCorrupt
 from agi.core.dht.local_mode.address import directory_of

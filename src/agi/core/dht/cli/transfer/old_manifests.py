@@ -32,7 +32,9 @@ def without_manifests(client: SyncDHTClient, items: Iterable[LoadItem]) -> Itera
     Storing the manifest itself would be unsafe, because imported chunks may be garbage-collected at any time. A value
     that is copied from them is stored whole or not at all.
     """
-    from agi.core.dht.client.api.chunk_store import ChunkStore  # The client is slow to import, and --help has no need.
+    from agi.core.dht.client.api.large_values.chunk_store import (
+        ChunkStore,  # The client is slow to import, and --help has no need.
+    )
     from agi.core.dht.client.sync.bridge import runner_of, unwrap
 
     manifests: dict[str, tuple[LoadItem, large.LargeHead]] = {}

@@ -9,8 +9,8 @@ from collections.abc import Callable
 from datetime import timedelta
 from typing import Any, TypeVar
 
-from agi.core.dht.client.api.transaction_runs import TransactionRetries
 from agi.core.dht.client.api.transactions import Transaction, inside
+from agi.core.dht.client.api.transactions.runs import TransactionRetries
 from agi.core.dht.client.sync.bridge import HELD_BY_PARENT, CoroutineRunner, unwrap
 from agi.core.dht.client.sync.forwarders import TransactionForwarders
 from agi.core.dht.errors import ClientClosed, InvalidRequest

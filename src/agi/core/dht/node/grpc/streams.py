@@ -51,7 +51,7 @@ CHUNKS_PER_DELETE = 1000
 """How many chunks one request deletes."""
 DELETE_CHUNKS_MAX = 100_000
 """The most chunks of one value that an upload deletes, because a manifest may list any number. Garbage collection
-removes the rest (node/chunk_gc.py)."""
+removes the rest (node/garbage/chunk_gc.py)."""
 
 
 async def get_stream(gateway: Gateway, message: Get | Update, call: ServiceCall) -> None:

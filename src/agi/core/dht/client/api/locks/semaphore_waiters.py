@@ -12,7 +12,7 @@ import math
 from typing import Protocol
 
 from agi.core.dht.client.api.locks import Lock, LockManager
-from agi.core.dht.client.api.semaphore_holders import Survey, Surveyor
+from agi.core.dht.client.api.locks.semaphore_holders import Survey, Surveyor
 from agi.core.dht.errors import DHTError
 from agi.core.dht.locks.acquisition import Acquisition, Grant
 from agi.core.dht.protocol.hlc import physical_ms

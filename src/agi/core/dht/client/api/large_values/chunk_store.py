@@ -4,8 +4,8 @@ The manifest is replaced atomically under consensus, so readers see either the o
 replaces a manifest deletes the old chunks. A reader that finds a chunk missing reads the manifest again.
 
 Each call writes a work record first, which remains if the call is interrupted. The nodes then collect its chunks
-(node/chunk_gc.py), so a write needs no scan. A delete that finds no manifest removes the key's orphaned chunks at
-once: it lists the chunks first, then deletes the old work records, and reads the manifest last.
+(node/garbage/chunk_gc.py), so a write needs no scan. A delete that finds no manifest removes the key's orphaned chunks
+at once: it lists the chunks first, then deletes the old work records, and reads the manifest last.
 """
 
 from __future__ import annotations

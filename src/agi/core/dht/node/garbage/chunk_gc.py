@@ -1,7 +1,7 @@
 """Frees the chunks of a large value within minutes after a plain put or delete has replaced its manifest.
 
-The general collector (node/orphan_gc.py) waits for hours, because it cannot tell an orphan from a part whose manifest
-is still to be written. This one takes only chunks that meet three conditions, and leaves the rest to it:
+The general collector (node/garbage/orphan_gc.py) waits for hours, because it cannot tell an orphan from a part whose
+manifest is still to be written. This one takes only chunks that meet three conditions, and leaves the rest to it:
 
     - They have no work record, which a writer keeps until it has stored the manifest (parts/large.py). A record that
       has not been renewed for ABANDONED_MS is deleted first, unless its writer resumes during the grace period.
@@ -27,7 +27,7 @@ import xxhash
 
 from agi.core.dht.errors import DHTError
 from agi.core.dht.node.components import NodeComponents
-from agi.core.dht.node.sweep import ReadKeys, Sweep
+from agi.core.dht.node.garbage.sweep import ReadKeys, Sweep
 from agi.core.dht.parts.large import ABANDONED_MS, CHUNK_PREFIX, CHUNKS, MARK, head_of
 from agi.core.dht.protocol.formats.record import HEADER, hlc_of, is_live
 from agi.core.dht.protocol.hlc import physical_ms

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from agi.core.dht.client.api.semaphore_slots import LOW_SLOTS, SlotRecords
+from agi.core.dht.client.api.locks.semaphore_slots import LOW_SLOTS, SlotRecords
 from agi.core.dht.client.core.base import ClientCore
 from agi.core.dht.errors import Unavailable
 from agi.core.dht.protocol.hlc import physical_ms

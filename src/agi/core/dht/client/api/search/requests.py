@@ -10,10 +10,10 @@ from math import inf
 from msgspec.structs import replace
 
 from agi.core.dht.client.api.base import KeyValueClient, core_of
-from agi.core.dht.client.api.collection_definitions import Definitions
-from agi.core.dht.client.api.collection_lease import CollectionLease
 from agi.core.dht.client.api.large_values import ValueReader
 from agi.core.dht.client.api.scan import ScanCursor, count_rest
+from agi.core.dht.client.api.search.definitions import Definitions
+from agi.core.dht.client.api.search.lease import CollectionLease
 from agi.core.dht.client.batching.state_machine import BatchKind
 from agi.core.dht.client.core.failover import request_with_failover
 from agi.core.dht.client.core.turns import CallTurn, Kind

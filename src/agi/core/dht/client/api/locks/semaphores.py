@@ -1,7 +1,8 @@
 """Distributed semaphores, made of one lock per slot (L7 in design/protocol.md).
 
 The locks alone enforce the limit, and give each holder its lease and fencing token. One more lock, the waiter lock,
-makes the semaphore fair (client/api/semaphore_waiters.py). While it has no waiters, callers take free slots without it.
+makes the semaphore fair (client/api/locks/semaphore_waiters.py). While it has no waiters, callers take free slots
+without it.
 The callers of one client that arrive together wait as one group.
 
 The slots are read by name, so a semaphore needs only their replicas, and passes over a slot that has no quorum.
@@ -19,9 +20,9 @@ from typing import Generic, TypeVar, cast
 
 from agi.core.dht.client.api.base import CallGroup, KeyValueClient
 from agi.core.dht.client.api.locks import Lock, LockManager, lock_timeout_of
-from agi.core.dht.client.api.semaphore_holders import SIZE_SEPARATOR, Survey, Surveyor
-from agi.core.dht.client.api.semaphore_slots import LOW_SLOTS, SLOTS_MAX, SlotRecords
-from agi.core.dht.client.api.semaphore_waiters import WAITER_LOCK_LEASE_MS, WaiterLock, has_waiters
+from agi.core.dht.client.api.locks.semaphore_holders import SIZE_SEPARATOR, Survey, Surveyor
+from agi.core.dht.client.api.locks.semaphore_slots import LOW_SLOTS, SLOTS_MAX, SlotRecords
+from agi.core.dht.client.api.locks.semaphore_waiters import WAITER_LOCK_LEASE_MS, WaiterLock, has_waiters
 from agi.core.dht.errors import ClientClosed, DHTError, InvalidKey, InvalidRequest, LockHeld, Unavailable
 from agi.core.dht.locks.acquisition import pause
 from agi.core.dht.protocol.registers.locks import holder_of, lease_ms_of

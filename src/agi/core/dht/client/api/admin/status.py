@@ -7,8 +7,8 @@ import copy
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
+from agi.core.dht.client.api.admin.repair import run_repairs
 from agi.core.dht.client.api.base import CallGroup
-from agi.core.dht.client.api.repair import run_repairs
 from agi.core.dht.client.cluster.view import ring_of
 from agi.core.dht.client.config import DHTConfig, config_of
 from agi.core.dht.client.core.base import ClientCore

@@ -7,10 +7,10 @@ from collections.abc import Awaitable, Callable
 import msgspec
 
 from agi.core.dht.client.api.base import KeyValueClient, core_of
-from agi.core.dht.client.api.collection_definitions import Definitions
-from agi.core.dht.client.api.collection_lease import CONCURRENT_UPDATES, for_each, outlast_leases
 from agi.core.dht.client.api.parts import PartsStore
 from agi.core.dht.client.api.scan import ScanCursor
+from agi.core.dht.client.api.search.definitions import Definitions
+from agi.core.dht.client.api.search.lease import CONCURRENT_UPDATES, for_each, outlast_leases
 from agi.core.dht.parts.large import inline_part
 from agi.core.dht.parts.reserved import RESERVED_PREFIXES, is_internal
 from agi.core.dht.protocol.formats.vectors import MARK, definition_key, definition_of, pack_definition

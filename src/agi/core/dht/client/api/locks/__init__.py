@@ -26,7 +26,7 @@ from typing import Any, Self
 from weakref import WeakValueDictionary
 
 from agi.core.dht.client.api.base import CallGroup
-from agi.core.dht.client.api.lock_waits import LockWaits
+from agi.core.dht.client.api.locks.waits import LockWaits
 from agi.core.dht.client.core.base import ClientCore
 from agi.core.dht.errors import (
     ClientClosed,
@@ -88,7 +88,7 @@ class LockManager:
         self._lock_tasks: dict[asyncio.Task[None], bool] = {}
         """The background tasks of all locks: True for a release, False for a renewal."""
         self.caller_groups: WeakValueDictionary[object, Any] = WeakValueDictionary()
-        """The latest group of callers of each semaphore (client/api/semaphores.py)."""
+        """The latest group of callers of each semaphore (client/api/locks/semaphores.py)."""
         self.closed_by: asyncio.Task[Any] | None = None
         """The task that is closing the client. Closing a client cancels the tasks that hold its locks, except for this
         one."""

@@ -19,8 +19,8 @@ import msgspec
 import xxhash
 
 from agi.core.dht.backup.directory import BackupDirectory, BackupFile, BackupManifest
+from agi.core.dht.client.api.admin.status import fetch_topology
 from agi.core.dht.client.api.base import CallGroup
-from agi.core.dht.client.api.status import fetch_topology
 from agi.core.dht.client.core.base import ClientCore
 from agi.core.dht.client.core.session import ClientSession
 from agi.core.dht.errors import (

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, NoReturn, Self, TypeVar
 import msgspec
 
 from agi.core.dht.client.api.base import CallGroup, KeyValueClient, core_of
-from agi.core.dht.client.api.chunk_store import ATTEMPTS, ChunkStore, WriteTerms
+from agi.core.dht.client.api.large_values.chunk_store import ATTEMPTS, ChunkStore, WriteTerms
 from agi.core.dht.client.arguments import byte_view, is_oversized
 from agi.core.dht.client.batching.options import CallOptions
 from agi.core.dht.client.batching.state_machine import GET

@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Any, cast
 
 import msgspec
 
+from agi.core.dht.client.api.admin.status import fetch_status, fetch_topology
 from agi.core.dht.client.api.base import CallGroup
-from agi.core.dht.client.api.status import fetch_status, fetch_topology
 from agi.core.dht.client.core.session import ClientSession
 from agi.core.dht.errors import (
     ChangeRefused,

@@ -1,6 +1,6 @@
 """The runs of a transaction's function, and the retry state that leads from one run to the next.
 
-The function sees its run only through a `Transaction` (client/api/transactions.py).
+The function sees its run only through a `Transaction` (client/api/transactions/__init__.py).
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ import math
 from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
 
 from agi.core.dht.client.api.base import CallGroup, core_of
-from agi.core.dht.client.api.transaction_steps import ClientSteps
+from agi.core.dht.client.api.transactions.steps import ClientSteps
 from agi.core.dht.errors import ClockSkew, DHTError, InvalidRequest, OutcomeUnknown, TimedOut, VersionConflict
 from agi.core.dht.parts.large import MARK as LARGE
 from agi.core.dht.parts.reassembly import MANIFESTS, reassemble

@@ -1,6 +1,6 @@
 """Multi-key transactions: `DHTClient.transact`, and the handle that its function gets.
 
-The state behind a handle is in client/api/transaction_runs.py, the commit protocol in transactions/attempt.py, and
+The state behind a handle is in client/api/transactions/runs.py, the commit protocol in transactions/attempt.py, and
 group commit in transactions/groups.py.
 """
 
@@ -16,8 +16,8 @@ from typing import TypeVar
 
 from agi.core.dht import system
 from agi.core.dht.client.api.base import CallGroup, core_of
-from agi.core.dht.client.api.transaction_runs import Run, RunState, TransactionRetries
-from agi.core.dht.client.api.transaction_steps import CLOSING_S, ClientSteps
+from agi.core.dht.client.api.transactions.runs import Run, RunState, TransactionRetries
+from agi.core.dht.client.api.transactions.steps import CLOSING_S, ClientSteps
 from agi.core.dht.client.arguments import keys_of
 from agi.core.dht.client.batching.options import fence_of
 from agi.core.dht.client.core.base import ClientCore

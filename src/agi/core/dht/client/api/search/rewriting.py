@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 
-from agi.core.dht.client.api.collection_lease import CONCURRENT_UPDATES
+from agi.core.dht.client.api.search.lease import CONCURRENT_UPDATES
 from agi.core.dht.errors import BatchError, DHTError, InvalidRequest, InvalidValue
 from agi.core.dht.parts.reassembly import read_attempts
 from agi.core.dht.runtime.iterators import next_of

@@ -32,9 +32,9 @@ import xxhash
 from agi.core.dht.coordinator.consensus import decided
 from agi.core.dht.coordinator.coordinator import read_records, replied
 from agi.core.dht.errors import UNREADABLE, DHTError, StorageCorrupt, VersionConflict
-from agi.core.dht.node.chunk_gc import ChunkCollector
 from agi.core.dht.node.components import NodeComponents
-from agi.core.dht.node.sweep import TIMEOUT_S, OrphanCandidates, ReadKeys, Sweep
+from agi.core.dht.node.garbage.chunk_gc import ChunkCollector
+from agi.core.dht.node.garbage.sweep import TIMEOUT_S, OrphanCandidates, ReadKeys, Sweep
 from agi.core.dht.parts import OWN, Parts, declared, is_part
 from agi.core.dht.parts.claims import named_by_claimants
 from agi.core.dht.parts.large import MARK, ChunkNames, key_in_owner_record, owner_record_of
@@ -47,7 +47,7 @@ from agi.core.dht.runtime.decoders import msgpack_decoder
 from agi.core.dht.runtime.tasks import all_of
 from agi.core.dht.types import Consistency
 
-_log = structlog.get_logger("agi.core.dht.node.orphan_gc")
+_log = structlog.get_logger("agi.core.dht.node.garbage.orphan_gc")
 
 PAGE_KEYS = 1000
 READ_KEYS = 16

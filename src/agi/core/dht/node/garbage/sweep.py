@@ -1,4 +1,5 @@
-"""The resumable sweep behind both collectors of orphaned parts (node/orphan_gc.py and node/chunk_gc.py).
+"""The resumable sweep behind both collectors of orphaned parts (node/garbage/orphan_gc.py and
+node/garbage/chunk_gc.py).
 
 A sweep lists the stored keys under a prefix, a page at a time, and remembers its position and its candidates for
 deletion. A collector adds the policy: which keys are orphans, how long they must age, and how to save the state.

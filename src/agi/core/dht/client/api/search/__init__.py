@@ -18,12 +18,12 @@ from typing import Any, TypeVar
 import msgspec
 
 from agi.core.dht.client.api.base import CallGroup, KeyValueClient, core_of
-from agi.core.dht.client.api.collection_definitions import Definitions
-from agi.core.dht.client.api.collection_drop import drop
-from agi.core.dht.client.api.collection_lease import CONCURRENT_UPDATES, CollectionLease
-from agi.core.dht.client.api.rewriting import Rewriter
 from agi.core.dht.client.api.scan import ScanCursor
-from agi.core.dht.client.api.search_requests import SearchRequests, full_key
+from agi.core.dht.client.api.search.definitions import Definitions
+from agi.core.dht.client.api.search.dropping import drop
+from agi.core.dht.client.api.search.lease import CONCURRENT_UPDATES, CollectionLease
+from agi.core.dht.client.api.search.requests import SearchRequests, full_key
+from agi.core.dht.client.api.search.rewriting import Rewriter
 from agi.core.dht.client.arguments import keys_of
 from agi.core.dht.client.batching.write_lease import writing_under_lease
 from agi.core.dht.client.core.turns import Kind

@@ -15,7 +15,7 @@ from typing import Any, Literal
 
 import msgspec
 
-from agi.core.dht.client.api.snapshots import STEP_S, node_error, query_members, stable_topology
+from agi.core.dht.client.api.admin.snapshots import STEP_S, node_error, query_members, stable_topology
 from agi.core.dht.client.core.base import ClientCore
 from agi.core.dht.errors import DHTError, FolderUnusable
 from agi.core.dht.protocol.formats.record import FLAGS, SHRUNK, TOMBSTONE

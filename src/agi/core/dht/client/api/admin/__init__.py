@@ -1,0 +1,1 @@
+"""The calls of operators: status, membership changes, repair, snapshots and restores."""
