@@ -188,6 +188,19 @@ async def _cancel_many(o: Objects) -> None:
     assert await o.queue.cancel_many([await o.queue.submit(b"job")])
 
 
+async def _resolve(o: Objects) -> None:
+    part = await o.queue.submit(b"part")
+    join = await o.queue.submit(b"join", after=[part])
+    assert await join.waits_for()
+    await part.resolve(b"result")
+    await _finish(o)
+
+
+async def _prune(o: Objects) -> None:
+    await o.queue.submit(b"job", key="stale")
+    assert await o.queue.prune([])
+
+
 async def _work(o: Objects, idle: float | None = None) -> None:
     async def run(_: bytes) -> None:
         if idle is None:
@@ -250,6 +263,7 @@ CONSTANT_CALLS: dict[str, Call] = {
     "Job.fail JobHandle.retry": lambda o: _retry(o, fails=True),
     "JobHandle.cancel JobHandle.retry": lambda o: _retry(o, fails=False),
     "Queue.cancel_many": _cancel_many,
+    "JobHandle.resolve JobHandle.waits_for": _resolve,
     "Queue.pause Queue.resume": _in_turn(_add, lambda o: o.queue.pause(), lambda o: o.queue.resume(), _finish),
     "Queue.is_paused": lambda o: o.queue.is_paused(),
     "Queue.set_limits": _in_turn(_add, lambda o: o.queue.set_limits(running=2), _finish),
@@ -294,6 +308,7 @@ LINEAR_CALLS: dict[str, Call] = {
     "Queue.schedules": lambda o: o.queue.schedules(),
     "Queue.dead": lambda o: _drain(o.queue.dead()),
     "Queue.retry_dead": lambda o: o.queue.retry_dead(),
+    "Queue.prune": _prune,
     "Queue.drop_dead": lambda o: o.queue.drop_dead(),
     "Queue.repair": _in_turn(_add, lambda o: o.queue.repair()),
     "Queue.delete": _in_turn(_add, lambda o: o.queue.delete()),

@@ -124,7 +124,7 @@ def test_the_api_page_hides_internal_methods():
     [
         ("Lock", ["async with self\n", "async release(self", "Raises LockLost", "\n    token\n"]),
         ("DHTClient", ["DHTClient(config", "async get_many(self", "async snapshot(self"]),
-        ("MappingView", ["self[key] = value", "Counts the keys with a full scan", "setdefault(self"]),
+        ("MappingView", ["self[key] = value", "Counts the keys at their replicas", "setdefault(self"]),
         ("Consistency", ["QUORUM = "]),
         ("Entry", ["\n    expires_ms\n"]),
         ("InvalidKey", ["class InvalidKey(InvalidRequest", "exit_code = 10"]),

@@ -29,6 +29,8 @@ BREAKS = (
     Break("`agi-dht queue --cancel` takes any other text than an id as a key"),
     Break("Deleting a queue interrupts its running jobs that have keys"),
     Break("A late retry of gRPC's `AddJobs` may fail with UNKNOWN"),
+    Break("`agi-dht queue --jobs`, `--job` and `--dead` print a job's key"),
+    Break("The errors of a job with a key name it by that key"),
     Break("A group of ranks that spans jobs must set `AGI_DHT_JOB`"),
     Break("The hosts of a torchrun job must give the same `--master-addr`"),
     Break("A node refuses this machine's name if that resolves only to loopback"),

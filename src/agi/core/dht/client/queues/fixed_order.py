@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Callable, Mapping, Set
+from contextlib import suppress
 from typing import Any
 
 import msgspec
@@ -20,11 +21,10 @@ def in_fixed_order(codec: object, value: object) -> bytes | None:
     """Returns bytes that serve only for a comparison, or None if the codec is of another kind."""
     if (encode := plain_encoder(codec)) is None:
         return None
-    try:  # A value that survives the round trip has no sets, and msgspec sorts its dicts much faster.
+    with suppress(TypeError, OverflowError, *UNREADABLE):
+        # A value that survives the round trip has no sets, and msgspec sorts its dicts much faster.
         if _decode(encoded := _encode_sorted(value)) == value:
             return b"\xc1\xc1" + encoded
-    except (TypeError, OverflowError, *UNREADABLE):
-        pass
     try:
         return _encoded(value, encode)
     except (InvalidValue, RecursionError):
