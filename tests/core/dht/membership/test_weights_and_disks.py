@@ -204,6 +204,26 @@ async def test_new_disk_counts_towards_no_quorum_until_its_data_is_streamed() ->
         assert isinstance(cluster.fatal[0], Removed)
 
 
+async def test_a_disk_replacement_survives_the_move_of_another_member() -> None:
+    """The move makes the new disk drop what it has received, in ranges that the old disk replicated under its name."""
+    async with Cluster(3, settings=HASTY) as cluster:
+        client = await filled(cluster)
+        go_on = cluster.rule(blocked)
+        await wiped(cluster, 1, **{"dht.cluster.replaces": "n1"})
+        await until(lambda: all(node.epoch == 2 for node in cluster.living()))
+        await cluster.connected()
+        await client.put("received", b"v", consistency="ALL")
+        await until(lambda: cluster.held("received")[1])
+        await cluster.down(2)
+        cluster.addresses[2] = "n2:7100"
+        await cluster.up(2, wait=False)
+        await until(lambda: cluster.node(1).epoch == 3)
+        assert "n2 moved" in cluster.node(1).known_topology.note
+        go_on()
+        await cluster.settled()
+        assert all(cluster.held("received"))
+
+
 async def test_with_one_replica_a_lost_disk_is_not_replaced_silently() -> None:
     async with Cluster(3, factor=1, settings=HASTY) as cluster:
         client = await filled(cluster)
