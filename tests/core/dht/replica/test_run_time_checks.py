@@ -16,13 +16,16 @@ from agi.core.dht.errors import DHTError, StorageError, Unavailable
 from agi.core.dht.observability.cluster_state import ClusterState
 from agi.core.dht.protocol.formats.chunked_list import PIECE, Segment
 from agi.core.dht.protocol.formats.record import pack
+from agi.core.dht.protocol.hlc import from_ms
 from agi.core.dht.protocol.invariants import InvariantViolation, violated, violations
 from agi.core.dht.protocol.registers import queue_transitions
-from agi.core.dht.protocol.registers.consensus import CommitRecord
+from agi.core.dht.protocol.registers.consensus import BALLOT_BYTES, CommitRecord
 from agi.core.dht.protocol.registers.queues import IndexRead, QueueHead
 from agi.core.dht.protocol.wire.messages import OpResult
+from agi.core.dht.queues import admin
 from agi.core.dht.repair import leftovers
-from agi.core.dht.replica.chores import Chore
+from agi.core.dht.replica import acceptor
+from agi.core.dht.replica.chores import FINISH_S, Chore
 from agi.core.dht.ring import TOKENS
 from agi.core.dht.storage.base import RecordBatch
 from agi.core.dht.watch import reconcile
@@ -75,6 +78,21 @@ async def test_a_sweep_keeps_a_live_value_and_stays_off(ttl):
         assert await client.get("k") == b"v"
         with pytest.raises(DHTError, match="expiry"):
             await node.chores.run_now("expiry")
+        await asyncio.wait_for(node.chores.finish(), FINISH_S / 2)
+
+
+@pytest.mark.parametrize("ttl", [None, 3600])
+async def test_a_live_register_is_not_retired(ttl):
+    async with Cluster(1) as cluster:
+        client = await cluster.client()
+        await client.incr("k", ttl_seconds=ttl)
+        await asyncio.sleep(1)
+        node = cluster.node(0)
+        before = cluster.held("k")
+        with mock.patch.object(acceptor, "is_reclaimable", return_value=True), pytest.raises(StorageError, match="R8"):
+            await node.acceptor.retire([b"k"], [before[0][:BALLOT_BYTES]], from_ms(node.clock.wall_ms()))
+        assert cluster.held("k") == before
+        assert await client.incr("k") == 2
 
 
 async def test_nothing_is_purged_during_a_pause():
@@ -124,6 +142,17 @@ async def test_a_queue_keeps_its_jobs(rule, name, mutant):
         await queue.work(run, idle=60)
         assert set(violations) == {rule}
         assert done == set(bodies)
+
+
+async def test_a_queue_with_a_job_is_not_removed():
+    async with Cluster(1) as cluster:
+        queue = (await cluster.client()).queue("jobs")
+        await queue.add(b"job")
+        with mock.patch.object(QueueHead, "in_use", False):
+            await admin.retire(queue._adding, 0)  # Marks it as finished.
+            with pytest.raises(InvariantViolation, match="Q18"):
+                await admin.retire(queue._adding, 0)
+        assert (await queue.status()).waiting == 1
 
 
 def test_a_missing_index_chunk_is_no_violation():
