@@ -63,6 +63,11 @@ def test_rates_are_summed_and_the_worst_node_determines_the_state() -> None:
     assert headline(found) == "Under-replicated. No further failure is tolerated."
 
 
+def test_the_headline_names_a_node_with_a_failed_safety_check() -> None:
+    found = summarize([_member("a"), _member("n7")], {"a": _answer(), "n7": _answer(violations={"T10": 1})})
+    assert "n7" in headline(found)
+
+
 def test_a_reason_shared_by_all_nodes_is_listed_once() -> None:
     answers = {name: _answer(missing=["c is down"]) for name in "ab"} | {"c": {"error": "c is not connected"}}
     found = summarize([_member(name) for name in "abc"], answers)

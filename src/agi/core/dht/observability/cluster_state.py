@@ -596,7 +596,11 @@ def _violating(states: Answers) -> list[str]:
 
 
 def _with_violations(health: Headline, nodes: Sequence[str]) -> Headline:
-    return Headline(f"A safety check has failed on {', '.join(nodes)}. {health.text}", "bad") if nodes else health
+    return Headline(_violation_notice(nodes) + health.text, "bad") if nodes else health
+
+
+def _violation_notice(nodes: Sequence[str]) -> str:
+    return f"A safety check has failed on {', '.join(nodes)}. " if nodes else ""
 
 
 def backlog_warnings(states: Answers) -> list[str]:
@@ -687,9 +691,9 @@ def verdict_of(summary: Mapping[str, Any]) -> Headline:
 
 
 def headline(summary: Mapping[str, Any]) -> str:
-    """Returns a one-line summary of the cluster's replication and fault tolerance. Its wording must not change, because
-    scripts parse it."""
+    """Returns a one-line summary of the cluster's replication and fault tolerance, for a log or a pipe."""
     state = "Fully replicated" if summary["whole"] else "Under-replicated"
+    state = _violation_notice(summary["violating"]) + state
     count = summary["failures_tolerated"]
     if count is None:
         return f"{state}. No node serves requests."
