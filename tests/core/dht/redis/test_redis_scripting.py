@@ -10,7 +10,6 @@ import pytest
 from cluster import Cluster
 from redis_callers import Caller
 
-from agi.core.dht.client.api.transactions import Transaction
 from agi.core.dht.client.api.transactions.adapter import AdapterTransaction
 from agi.core.dht.errors import AccessDenied
 from agi.core.dht.protocol.registers.transaction_terms import KEYS_MAX
@@ -321,12 +320,13 @@ async def test_a_script_with_an_invalid_message_writes_nothing() -> None:
 
 
 async def test_a_script_that_fails_on_absent_keys_is_not_rerun_for_each(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def guarded(tx: Transaction, keys: list[str]) -> Any:
+    async def guarded(tx: AdapterTransaction, keys: list[str]) -> Any:
         if "k301" in keys:
             raise AccessDenied("this user may not read the key")
-        return await AdapterTransaction(tx).read_ahead(keys)
+        return await read_ahead(tx, keys)
 
-    monkeypatch.setattr(atomic, "read_ahead", guarded)
+    read_ahead = AdapterTransaction.read_ahead
+    monkeypatch.setattr(AdapterTransaction, "read_ahead", guarded)
     monkeypatch.setattr(atomic, "STEP_S", 60.0)
     for module in (atomic, scripting):
         monkeypatch.setattr(module, "KEYS_MAX", 4)
@@ -345,12 +345,13 @@ async def test_a_script_that_fails_on_absent_keys_is_not_rerun_for_each(monkeypa
 
 
 async def test_a_key_that_only_the_trial_run_uses_need_not_be_readable(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def guarded(tx: Transaction, keys: list[str]) -> Any:
+    async def guarded(tx: AdapterTransaction, keys: list[str]) -> Any:
         if "secret" in keys:
             raise AccessDenied("this user may not read the key")
-        return await AdapterTransaction(tx).read_ahead(keys)
+        return await read_ahead(tx, keys)
 
-    monkeypatch.setattr(atomic, "read_ahead", guarded)
+    read_ahead = AdapterTransaction.read_ahead
+    monkeypatch.setattr(AdapterTransaction, "read_ahead", guarded)
     async with Cluster(1, factor=1) as cluster:
         ask = Caller(await cluster.client())
         text = "return redis.call('get', 'k') or redis.call('get', 'secret')"
@@ -411,7 +412,7 @@ async def test_readers_do_not_abort_a_script_that_commits_slowly(
 
     beaten = asyncio.Event()
     reading = asyncio.Event()
-    monkeypatch.setattr("agi.core.dht.protocol.registers.transaction_terms.ONE_ROUND_KEYS", 0)
+    monkeypatch.setattr("agi.core.dht.transactions.attempt.ONE_ROUND_KEYS", 0)
     monkeypatch.setattr(KeyLocks, "_beat", late_beat)
     monkeypatch.setattr(Attempt, "_write_intents", slow_intents)
     async with Cluster(1, factor=1) as cluster:

@@ -79,7 +79,7 @@ async def test_scans_see_keys_whose_intents_are_unresolved(nodes: int, monkeypat
 
 
 async def test_keys_of_earlier_runs_do_not_count_against_the_limit(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("agi.core.dht.protocol.registers.transaction_terms.KEYS_MAX", 3)
+    monkeypatch.setattr("agi.core.dht.transactions.attempt.KEYS_MAX", 3)
     async with Cluster(1) as cluster:
         client = await cluster.client()
         runs = 0
