@@ -111,6 +111,46 @@ async def broken(_):
     raise ValueError("broken")
 
 
+@pytest.mark.parametrize(("call", "crashes"), list(itertools.product(["add", "submit"], [0, 1, 3])))
+def test_a_dead_letter_counts_the_attempts_of_dead_workers(call, crashes) -> None:
+    async def run(cluster: Cluster) -> None:
+        queue = (await cluster.client()).queue("q", tries=3)
+        await getattr(queue, call)(b"")
+        for number in range(crashes):
+            doomed = await cluster.client(host=f"worker{number}")
+            assert await doomed.queue("q", lease=1, tries=3).take(timeout=30)
+            crash_after(cluster, f"worker{number}", 0)
+        await queue.work(broken, idle=0)
+        assert [job.tries async for job in queue.dead()] == [3]
+
+    in_virtual_time()(run)()
+
+
+@pytest.mark.parametrize("tries", [1, 3])
+def test_an_added_job_is_either_done_or_dead_after_a_crash_during_its_failure(tries) -> None:
+    async def run(cluster: Cluster) -> None:
+        client = await cluster.client()
+        for count in itertools.count():
+            queue = client.queue(f"q{count}", lease=1, tries=tries)
+            await queue.add(b"")
+            doomed = await cluster.client(host=f"worker{count}")
+            job = await doomed.queue(queue.name, lease=1, tries=tries).take()
+            crashed = crash_after(cluster, f"worker{count}", count)
+            failing = asyncio.create_task(job.fail("broken", retry=False))
+            await asyncio.wait([failing], timeout=0.1)
+            is_whole = failing.done()
+            crashed.set()
+            failing.cancel()
+            letters = [each async for each in queue.dead()]
+            done = await queue.work(echo, idle=0)
+            assert done + (await queue.status()).dead == 1, count
+            assert not letters or [each async for each in queue.dead()] == letters, count
+            if is_whole:
+                return
+
+    in_virtual_time()(run)()
+
+
 @pytest.mark.parametrize("retry", ["submit", "handle", "retry_dead"])
 @pytest.mark.parametrize("is_final", [False, True])
 def test_no_crash_during_a_failure_leaves_a_false_dead_letter(retry, is_final) -> None:
