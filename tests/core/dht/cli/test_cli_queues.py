@@ -465,3 +465,14 @@ def test_jobs_are_shown_and_found_by_their_keys(dht: Any, cluster: Any) -> None:
         assert film.status().dead == 0
         for option in ("--retry", "--cancel"):
             assert dht("queue", film.name, option, "poster").code == 26
+
+
+def test_a_cancellation_does_not_search_a_whole_backlog(dht: Any, cluster: Any) -> None:
+    with SyncDHTClient.open(cluster.connect) as client:
+        queue = client.queue("backlog")
+        queue.add_many([bytes(100_000)] * 4)
+        queue.add(b"", key="last")
+        for option in ("--cancel", "--resolve"):
+            assert "and its first added ones" in dht("queue", queue.name, option, "last").text
+        assert dht("queue", queue.name, "--job", "last").code == 0
+        queue.delete()
