@@ -135,8 +135,8 @@ class Keeper:
                 site.main()  # The parent skipped this with -S, to save time.
                 sys.path[:] = self._settings["path"]
             package = importlib.import_module("agi.core.dht")
-            local_mode = importlib.import_module("agi.core.dht.client.cluster.local_mode")
-            if self._settings.get("store", "") not in ("", local_mode.store_identity(self._settings["addresses"][0])):
+            identity = importlib.import_module("agi.core.dht.local_mode.identity")
+            if self._settings.get("store", "") not in ("", identity.store_identity(self._settings["addresses"][0])):
                 return False  # The directory was replaced.
             client = package.SyncDHTClient(**self._settings["client"])
             with contextlib.suppress(package.DHTError):  # The next poll tries again.
