@@ -14,7 +14,7 @@ pytestmark = pytest.mark.heavy
 MARGIN_S = 0.015
 """Covers the call that finds, every half minute, that the node is still sick."""
 COORDINATED = {OTHER: {"lock"}, COORDINATOR: {"lock", "incr", "transfer"}}
-"""The calls that a slow link still delays, because the node coordinates some of them (docs/consistency.md#atomic-updates)."""
+"""The calls that a slow link still delays, because the node coordinates some of them (docs/deployment.md#sizing)."""
 
 
 @functools.cache

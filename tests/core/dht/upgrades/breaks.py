@@ -47,7 +47,7 @@ BREAKS = (
     Break("`load` refuses more rows that have two readings"),
     Break(
         "Seven misleading metrics are gone",
-        r"^metrics: dht_(operations|operation_duration_seconds|failures|hints|peer_connected|keys|store_engine) is gone",
+        r"^metrics: dht_(operation(s|_duration_seconds)|failures|hints|peer_connected|keys|store_engine) is gone",
     ),
     Break('`status` and `top` no longer print "replication is whole"'),
     Break("Nodes and clients before 0.17.0 get `OlderNode`"),
