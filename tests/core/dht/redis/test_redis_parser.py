@@ -88,6 +88,7 @@ def test_an_oversized_request_is_discarded_as_it_arrives(
     refused = found.pop(len(REQUESTS))
     assert isinstance(refused, RefusedRequest)
     assert reason in refused.reason
+    assert "put_many" in refused.reason
     assert found == REQUESTS * 2
     assert not parser.is_inside_request
 

@@ -21,6 +21,7 @@ LINE_BYTES_MAX = 32
 QUICK_BYTES_MAX = 64 * 1024
 WORD_BYTES = 64
 """The memory overhead per argument of a partially received request."""
+_SEND_LESS = "Send smaller requests, or store strings with put_many of the Python client"
 
 
 class ProtocolError(Exception):
@@ -195,7 +196,7 @@ class Parser:
             if not self.trusted and count > UNAUTHENTICATED_WORDS_MAX:
                 raise ProtocolError("unauthenticated multibulk length")
             if count > WORDS_MAX:
-                reason = f"a request may have at most {WORDS_MAX} arguments; got {count}"
+                reason = f"a request may have at most {WORDS_MAX} arguments; got {count}. {_SEND_LESS}"
                 return self._discard(_Discarding(reason, 0, count), buffer, line + 2, end)
             begun = _PartialRequest([], count, line + 2 - at)
             at = line + 2
@@ -212,7 +213,8 @@ class Parser:
                 raise ProtocolError("unauthenticated bulk length")
             needed = start + size + 2
             if needed - begins > REQUEST_BYTES_MAX:
-                reason = f"a request must be at most {REQUEST_BYTES_MAX} bytes; got at least {needed - begins}"
+                limit = f"a request must be at most {REQUEST_BYTES_MAX} bytes"
+                reason = f"{limit}; got at least {needed - begins}. {_SEND_LESS}"
                 return self._discard(_Discarding(reason, 0, begun.wanted - len(words)), buffer, place, end)
             if needed > end:
                 break
