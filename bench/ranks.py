@@ -26,6 +26,7 @@ from multiprocessing.synchronize import Barrier
 from pathlib import Path
 from typing import Any
 
+import uvloop  # noqa: F401  # Our client would import it while it connects.
 from bench import pages
 from bench.machine import provenance
 from bench.peers.processes import HOST, free_ports
