@@ -198,7 +198,7 @@ async def _resolve(o: Objects) -> None:
 
 async def _prune(o: Objects) -> None:
     await o.queue.submit(b"job", key="stale")
-    assert await o.queue.prune([])
+    assert await o.queue.prune([o.queue.handle(key="kept")])
 
 
 async def _work(o: Objects, idle: float | None = None) -> None:
