@@ -48,6 +48,7 @@ async def plain(client: DHTClient, n: int) -> None:
     await client.get(keys[0])
     await client.get_many(keys)
     await client.scan("plain:")
+    await client.count_keys(f"plain:{n}:")
     await client.delete_many(keys[::2])
     await client.delete_prefix(f"plain:{n}:")
 
@@ -181,6 +182,7 @@ async def job_runs(client: DHTClient, n: int) -> None:
     assert job is not None
     children = await queue.submit_many([b"", b""], keys=[f"approval {n}", f"child {n}"], delay=0.5, result_ttl=TTL_S)
     await job.postpone(after=children)
+    await root.waits_for()
     assert await queue.handle(key=f"approval {n}").resolve(b"yes")
     assert await root.cancel(dependencies=True)
     await queue.work(lambda _: asyncio.sleep(0), idle=1)

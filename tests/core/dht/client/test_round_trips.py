@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import warnings
 from dataclasses import dataclass
 from datetime import UTC, date, datetime, timedelta, timezone
 from fractions import Fraction
@@ -99,7 +100,8 @@ def test_a_numpy_time_keeps_its_unit_and_precision_or_is_refused(way: str) -> No
 @pytest.mark.filterwarnings("ignore:MessagePack gives")
 @pytest.mark.parametrize("way", WAYS)
 def test_nat_is_stored_as_none(way: str) -> None:
-    missing = [kind("NaT", unit) for kind in (np.datetime64, np.timedelta64) for unit in (*TIME_UNITS, "generic")]
+    with warnings.catch_warnings(action="ignore"):  # NumPy has deprecated the generic unit.
+        missing = [kind("NaT", unit) for kind in (np.datetime64, np.timedelta64) for unit in (*TIME_UNITS, "generic")]
     encode, decode = WAYS[way]
     assert decode(encode(missing)) == [None] * len(missing)
 
