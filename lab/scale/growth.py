@@ -177,7 +177,8 @@ async def _postpone(o: Objects) -> None:
 
 
 async def _join(o: Objects) -> None:
-    await o.queue.submit(b"join", after=[await o.queue.submit(b"part")])
+    join = await o.queue.submit(b"join", after=[await o.queue.submit(b"part")])
+    assert await join.waits_for()
     await _finish(o)
     job = await _take(o)
     assert await job.dependencies()
@@ -189,11 +190,7 @@ async def _cancel_many(o: Objects) -> None:
 
 
 async def _resolve(o: Objects) -> None:
-    part = await o.queue.submit(b"part")
-    join = await o.queue.submit(b"join", after=[part])
-    assert await join.waits_for()
-    await part.resolve(b"result")
-    await _finish(o)
+    assert await (await o.queue.submit(b"job")).resolve(b"result")
 
 
 async def _prune(o: Objects) -> None:
@@ -263,7 +260,7 @@ CONSTANT_CALLS: dict[str, Call] = {
     "Job.fail JobHandle.retry": lambda o: _retry(o, fails=True),
     "JobHandle.cancel JobHandle.retry": lambda o: _retry(o, fails=False),
     "Queue.cancel_many": _cancel_many,
-    "JobHandle.resolve JobHandle.waits_for": _resolve,
+    "JobHandle.resolve": _resolve,
     "Queue.pause Queue.resume": _in_turn(_add, lambda o: o.queue.pause(), lambda o: o.queue.resume(), _finish),
     "Queue.is_paused": lambda o: o.queue.is_paused(),
     "Queue.set_limits": _in_turn(_add, lambda o: o.queue.set_limits(running=2), _finish),
@@ -299,7 +296,7 @@ LINEAR_CALLS: dict[str, Call] = {
     "Collection.index_texts": lambda o: o.items.index_texts(),
     "Queue.take, of a delayed job": _in_turn(lambda o: o.queue.add(b"job", delay=PAUSE_S), _finish),
     "Job.postpone": _postpone,
-    "Job.dependencies, of a job that has waited": _join,
+    "Job.dependencies JobHandle.waits_for, of a job that has waited": _join,
     "queues": lambda o: o.client.queues("no such queue"),
     "Queue.work, until idle": lambda o: _work(o, idle=0),
     "Queue.status": lambda o: o.queue.status(),

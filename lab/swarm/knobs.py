@@ -91,7 +91,6 @@ def _imports_of(module: str) -> list[tuple[str, str, str]]:
 @functools.cache
 def _functions_with_defaults(module: ModuleType) -> list[FunctionType]:
     classes = [each for each in vars(module).values() if isinstance(each, type) and each.__module__ == module.__name__]
-    functions = [
-        each for owner in (module, *classes) for each in vars(owner).values() if isinstance(each, FunctionType)
-    ]
-    return [function for function in functions if function.__kwdefaults__]
+    members = [each for owner in (module, *classes) for each in vars(owner).values()]
+    members += [each.__func__ for each in members if isinstance(each, classmethod | staticmethod)]
+    return [each for each in members if isinstance(each, FunctionType) and each.__kwdefaults__]

@@ -178,9 +178,9 @@ def stored(tmp_path_factory):
                 "backups": "backups/one is one",
                 "manifest": "`agi-dht restore ",
                 "snapshot": "`agi-dht snapshot --copy ",
-                "outer/data": "`agi-dht serve --path ",
             }.items()
         ),
+        ("verify-backup", "outer/data", "`agi-dht serve --path "),
         ("restore-folder", "dump.jsonl", "`agi-dht load "),
         ("restore-folder", "backups", "no cluster data"),
         ("dump --overwrite --to", "outer/data", "is a data directory"),

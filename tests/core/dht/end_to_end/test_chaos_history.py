@@ -43,8 +43,10 @@ import sys
 import time
 from unittest import mock
 from agi.core.dht import server
+from agi.core.dht.coordinator import proposals
 from agi.core.dht.protocol.registers import operations
 
+proposals._check_successor = lambda *_: None  # It would refuse the late write too.
 with mock.patch.object(operations, "fence_after", lambda op, state: op.fence or state.fence):
     sys.exit(server.main())
 """

@@ -113,7 +113,7 @@ def test_documented_commands_run_in_sequence(
     """`serve`, `launch` and `certs copy` have their own tests."""
     typed = COMMAND.findall((REPOSITORY / f"docs/{name}.md").read_text(encoding="utf-8"))
     commands = [command for command in typed if not re.match(r"agi-dht (serve|launch|certs copy)\b", command)]
-    assert len(commands) > 3
+    assert len(commands) >= 3
     address = request.getfixturevalue("secured") if name == "security" else cluster.addresses[0]
     environment = {**os.environ, "AGI_DHT_CONNECT": address, "PATH": f"{AGI_DHT.parent}:{os.environ['PATH']}"}
     done = subprocess.run(

@@ -582,7 +582,9 @@ async def test_hints_refused_by_the_store_stay_in_memory_and_are_saved_later(
         assert cluster.held("k")[2] == cluster.held("k")[0]
 
 
-async def test_node_with_a_new_disk_gets_no_hints_for_the_old_one() -> None:
+async def test_node_with_a_new_disk_gets_no_hints_for_the_old_one(monkeypatch: pytest.MonkeyPatch) -> None:
+    # It skips the transition, whose streaming would hide what the hints bring.
+    monkeypatch.setattr("agi.core.dht.membership.agreement._owners", lambda _: set())
     async with Cluster(3) as cluster:
         client = await through(cluster, 0)
         await cluster.down(2)
