@@ -213,12 +213,18 @@ def test_a_store_without_write_permission_opens_read_only(
 def test_only_a_reader_that_asked_for_a_snapshot_ignores_a_later_write(store: Path, writer_was_open: bool) -> None:
     with contextlib.ExitStack() as stack:
         writer = stack.enter_context(SyncDHTClient.open(store)) if writer_was_open else None
-        with mock.patch("agi.core.dht.client.cluster.local_mode.is_read_only", return_value=True):
-            reader = stack.enter_context(SyncDHTClient.open(store))
         snapshot = stack.enter_context(SyncDHTClient.open(store, read_only=True))
-        notes = reader.collection("notes:")
-        watch = stack.enter_context(reader.watch("k:plain"))
-        assert next(watch).value == reader.get("k:plain") == b"1"
+        with mock.patch("agi.core.dht.client.cluster.local_mode.is_read_only", return_value=True):
+            for attempts_left in reversed(range(20)):
+                try:
+                    reader = stack.enter_context(SyncDHTClient.open(store))
+                    notes = reader.collection("notes:")
+                    watch = stack.enter_context(reader.watch("k:plain"))
+                    assert next(watch).value == reader.get("k:plain") == b"1"
+                    break
+                except FolderUnusable:  # A node that has just started writes in the background.
+                    assert writer_was_open
+                    assert attempts_left
 
         (writer or stack.enter_context(SyncDHTClient.open(store))).put("k:plain", b"2")
         with pytest.raises(FolderUnusable, match="open it again"):
