@@ -178,6 +178,8 @@ async def compete_for_jobs(caller: Caller) -> None:
         await queue.handle(key="join").cancel(dependencies=True)
         await queue.prune(first[:1])
         await first[0].status()
+        if awaited := await first[0].waits_for():
+            caller.world.find("model", f"a job without dependencies waits for {awaited}")
     finally:
         queue.stop()
         worker.cancel()
