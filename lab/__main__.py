@@ -16,6 +16,7 @@ PROGRAMS = {
     "crash-states": Program("lab.crash_states", "open every directory that a power loss could leave"),
     "chaos": Program("lab.chaos", "inject faults into real nodes, and check the history"),
     "site": Program("lab.site", "run on emulated hosts, with NFS, sshd and Slurm"),
+    "physical": Program("lab.physical", "kill a node under load on a Slurm cluster, and check every write"),
     "soak": Program("lab.soak", "make the swarm's calls on real nodes"),
     "aging": Program("lab.aging", "check that nothing grows under steady load"),
     "ranks": Program("lab.ranks", "start thousands of clients together, simulated or real"),

@@ -30,8 +30,12 @@ async def settle(nodes: ChaosNodes, client: DHTClient, auditor: PromiseChecker, 
         auditor.found(PromiseKind.UNHEALTHY, "cluster", str(error), journal.now)
     journal.figures["whole_s"] = round(journal.now - began, 2)
     journal.say(f"recovered after {journal.now - began:.1f} s")
+    await repair(client, auditor, journal)
+    await check_keys(client, auditor, journal, PREFIX)
 
-    began = journal.now
+
+async def repair(client: DHTClient, auditor: PromiseChecker, journal: RunJournal) -> None:
+    """Runs a round of anti-entropy on every node."""
     repaired = await client.repair()
     for name, state in repaired.items():
         if "error" in state or state["failed"]:
@@ -39,10 +43,15 @@ async def settle(nodes: ChaosNodes, client: DHTClient, auditor: PromiseChecker, 
     states = await client.status()
     journal.figures["reclaimed"] = sum(int(state.get("reclaim", {}).get("reclaimed", 0)) for state in states.values())
     journal.figures["repaired"] = sum(int(state.get("differences", 0)) for state in repaired.values())
+
+
+async def check_keys(client: DHTClient, auditor: PromiseChecker, journal: RunJournal, prefix: str) -> None:
+    """Checks the replicas and the value of each of the auditor's keys, which must be all keys with this prefix."""
+    began = journal.now
     located = await _wait_equal(client, auditor.keys, journal)
     journal.figures["equal_s"] = round(journal.now - began, 2)
-    journal.say(f"replicas compared {journal.now - began:.1f} s after that")
-    await _read_all(client, auditor, located, journal)
+    journal.say(f"replicas compared in {journal.now - began:.1f} s")
+    await _read_all(client, auditor, located, journal, prefix)
 
 
 async def _wait_members(nodes: ChaosNodes, client: DHTClient, journal: RunJournal) -> None:
@@ -93,7 +102,7 @@ async def _wait_equal(client: DHTClient, keys: list[str], journal: RunJournal) -
 
 
 async def _read_all(
-    client: DHTClient, auditor: PromiseChecker, located: dict[str, dict[str, Held]], journal: RunJournal
+    client: DHTClient, auditor: PromiseChecker, located: dict[str, dict[str, Held]], journal: RunJournal, prefix: str
 ) -> None:
     places = asyncio.Semaphore(IN_FLIGHT_MAX)
     values: dict[str, bytes | None] = {}
@@ -110,9 +119,9 @@ async def _read_all(
 
     await asyncio.gather(*map(read, auditor.keys))
     try:
-        found = {key: value async for key, value in client.iterate(PREFIX, timeout=READ_TIMEOUT_S)}
+        found = {key: value async for key, value in client.iterate(prefix, timeout=READ_TIMEOUT_S)}
     except DHTError as error:
-        auditor.found(PromiseKind.UNREADABLE, PREFIX, f"scan: {error}", journal.now)
+        auditor.found(PromiseKind.UNREADABLE, prefix, f"scan: {error}", journal.now)
     else:
         auditor.scanned(found, values, journal.now)
 

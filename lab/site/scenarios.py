@@ -5,11 +5,13 @@ from __future__ import annotations
 import contextlib
 import re
 import shlex
+import shutil
+import subprocess
 import time
 from collections.abc import Callable
 
 from agi.core.dht.node.lifecycle.local_mode import FIRST_S
-from lab.releases import ROOT
+from lab.releases import GIT_TIMEOUT_S, ROOT
 from lab.site.guests import MOUNTS, Guest, Interpreter, Job, Site
 
 
@@ -31,17 +33,22 @@ def _new_directory(place: str) -> str:
     return f"{place}/ann/{time.time_ns():x}"
 
 
-def _readme_line(start: str) -> str:
-    """Returns the README's command that starts with these words, without its comment."""
-    (line,) = re.findall(rf"^    ({start} [^#\n]*)", (ROOT / "README.md").read_text("utf-8"), re.M)
+def _documented_line(start: str, page: str = "README.md") -> str:
+    """Returns the page's command that starts with these words, without its comment."""
+    (line,) = re.findall(rf"^    ({start}(?!\S)[^#\n]*)", (ROOT / page).read_text("utf-8"), re.M)
     return str(line).strip()
+
+
+def _start_slurm(site: Site) -> None:
+    for guest in site.files, *site.hosts:
+        guest.run("/opt/site/slurm", "root")
 
 
 def serve(site: Site, check: Checks) -> None:
     """The README's `serve` line forms a cluster, on hosts that share only their home directory."""
     home = _new_directory("/nfs")
     enter = f"mkdir -p {home}; export HOME={home}; cd"
-    line = _readme_line("agi-dht serve")
+    line = _documented_line("agi-dht serve")
     nodes = [host.start(f"{enter}; exec {line.replace(host.name, 'dht-1')}") for host in site.hosts]
     for host in site.hosts:
         job = host.start(f"{enter}; agi-dht wait-healthy --wait 90 --connect {host.name}:7000")
@@ -68,12 +75,11 @@ with SyncDHTClient.open() as client:
 def sbatch(site: Site, check: Checks) -> None:
     """The README's `sbatch` line works under a real Slurm, and a second job finds the data of the first. On the
     second day, the results are read on a login node, resumed on two hosts, and archived."""
-    for guest in site.files, *site.hosts:
-        guest.run("/opt/site/slurm", "root")
+    _start_slurm(site)
     home = _new_directory("/nfs")
     login = site.hosts[1]
     login.run(f"mkdir {home}; echo {shlex.quote(TRAIN)} >{home}/train.py")
-    line = _readme_line("sbatch")
+    line = _documented_line("sbatch")
     with_path = line.replace("launch", "launch --path store")
 
     def type_in(command: str) -> str:
@@ -89,6 +95,34 @@ def sbatch(site: Site, check: Checks) -> None:
     check("3 nodes serve" in output and output.count("in run 3") == 2, "on two hosts:", output)
     output = type_in("agi-dht restore ./store --into ./archive && agi-dht get dht-1 --connect ./archive")
     check(output.endswith("\n3"), "archived:", output)
+
+
+def physical(site: Site, check: Checks) -> None:
+    """The command with which CONTRIBUTING.md asks for a run on physical machines passes, and leaves nothing behind."""
+    _start_slurm(site)
+    login = site.hosts[1]
+    clone = login.box / "clone"
+    git = ["git", "clone", "--quiet", "--depth=1", "--no-checkout", ROOT.as_uri(), str(clone)]
+    subprocess.run(git, check=True, timeout=GIT_TIMEOUT_S)
+    shutil.copytree(ROOT / "lab", clone / "lab", ignore=shutil.ignore_patterns("__pycache__"))
+    for name in "Makefile", "pyproject.toml", "requirements.lock":
+        shutil.copy(ROOT / name, clone)
+    home = _new_directory("/nfs")
+    login.run(f"mkdir {home}; cp -r /box/clone {home}")
+    enter = f"export HOME={home}; cd ~/clone"
+    # The site cannot reach a package index, so its installation stands in for the one that `make` would create.
+    login.run(f"{enter}; mkdir .venv; ln -s $(dirname $(command -v agi-dht)) .venv/bin; touch .venv/.runs")
+    listing = f"{enter}; find ~ -type f -not -name '*.pyc' | sort"
+    before = login.run(listing)
+
+    job = login.start(f"{enter}; {_documented_line('make test-physical', 'CONTRIBUTING.md')}")
+    output = job.wait()
+    print(output, flush=True)
+    check(job.status == 0 and output.endswith(" passed\n"), "the run passes")
+    check("3, with 3 nodes" in output and "nfs4, vers=4.2" in output, "the report describes the site")
+    check(not re.search(r"\bann\b|dht-\d|10\.77\.|/nfs", output), "it has no names, addresses or paths")
+    changed = {*login.run(listing).split()} ^ {*before.split()}
+    check(not changed, "no file is left:", changed)
 
 
 OPEN_AUTHORITY = """
@@ -257,6 +291,6 @@ def power_loss(site: Site, check: Checks) -> None:
 
 
 SCENARIOS: dict[str, Callable[[Site, Checks], None]] = {
-    each.__name__: each for each in (serve, sbatch, authority, same_name, cut_off, power_loss)
+    each.__name__: each for each in (serve, sbatch, physical, authority, same_name, cut_off, power_loss)
 }
 """In the order in which they run. The last leaves a host switched off."""
