@@ -42,7 +42,8 @@ def _encoded(value: Any, encode: Callable[[Any], bytes]) -> bytes:
         return _joined("set", sorted(_encoded(each, encode) for each in value))
     if (fields := _fields_of(value)) is None:
         return encode(value)
-    pairs = (_joined("pair", [_encoded(name, encode), _encoded(each, encode)]) for name, each in fields.items())
+    stored = ((name, each) for name, each in fields.items() if each is not msgspec.UNSET)
+    pairs = (_joined("pair", [_encoded(name, encode), _encoded(each, encode)]) for name, each in stored)
     return _joined("dict", sorted(pairs))
 
 
@@ -59,7 +60,8 @@ def _fields_of(value: Any) -> Mapping[Any, Any] | None:
     if dataclasses.is_dataclass(value):
         return {field.name: getattr(value, field.name, None) for field in dataclasses.fields(value)}
     if hasattr(value, "__attrs_attrs__"):
-        return {field.name: getattr(value, field.name, None) for field in value.__attrs_attrs__}
+        names = (field.name for field in value.__attrs_attrs__)
+        return {name: getattr(value, name, None) for name in names if not name.startswith("_")}  # As msgspec does.
     if hasattr(value, "model_dump"):
         return {None: value.model_dump()}  # It keeps sets, and a root model need not be a map.
     return None

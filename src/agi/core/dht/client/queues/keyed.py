@@ -88,6 +88,7 @@ class Comparison:
                 hint = ". Bodies are compared as bytes, so an encoding that varies, as a pickle may, can be the cause"
         elif old.inputs.after != inputs.after:
             cause = "has other dependencies"
+            hint = ". Their order counts too, so sort inputs that come from a set or a directory listing"
         elif self._has_changed(job, old):
             cause = "depends on jobs that have changed"
         else:
