@@ -211,7 +211,7 @@ fuzz: $(STAMP)  ## fuzz every parser and a node's message handlers
 	@$(BIN)/python tests/core/dht/fuzz/run.py $(ARGS)
 
 bench-regressions: $(STAMP)  ## compare CPU time with the last release
-	@[ -d dist/fsspec ] || $(BIN)/python -m pip install -q --disable-pip-version-check --target dist/fsspec "fsspec<2027"
+	@[ -d dist/fsspec ] || $(BIN)/python -m pip install -q --disable-pip-version-check --target dist/fsspec fsspec
 	@$(BIN)/python -m bench regressions $(ARGS)
 
 bench-setup: $(STAMP)  ## install other stores' clients in dist/peers

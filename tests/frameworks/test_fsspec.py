@@ -590,9 +590,10 @@ def test_sparse_write_uses_bounded_memory(fs):
 # --- reading
 
 
-def test_an_open_file_never_mixes_versions(fs):
+@pytest.mark.parametrize("cache_type", ["readahead", "none", "bytes", "blockcache", "background"])
+def test_an_open_file_never_mixes_versions(fs, cache_type):
     fs.pipe({"large": bytes(4 * MIB), "small": b"old"})
-    with fs.open("large") as large, fs.open("small") as small:
+    with fs.open("large", cache_type=cache_type) as large, fs.open("small") as small:
         assert large.read(3) == bytes(3)
         sent = pickle.dumps(small)
         fs.pipe({"large": b"x" * (4 * MIB), "small": b"new"})

@@ -275,6 +275,17 @@ def test_a_block_that_fails_after_a_close_causes_one_warning(opener, nodes, pref
     assert caplog.text.count("may be incomplete") == 1
 
 
+@pytest.mark.parametrize("enter", [fsspec.core.OpenFile.__enter__, fsspec.core.OpenFile.open])
+def test_a_file_that_fsspec_cannot_wrap_replaces_nothing(enter, nodes, prefix, monkeypatch):
+    monkeypatch.setenv("AGI_DHT_CONNECT", nodes)
+    url = f"dht://{prefix[:-1]}/file"
+    fs().pipe(url, b"old")
+    with pytest.raises(LookupError):
+        enter(fsspec.open(url, "w", encoding="utf-9"))
+    gc.collect()
+    assert fs().cat(url) == b"old"
+
+
 def test_caches_see_a_replaced_file_and_created_parents_stay(nodes, prefix, monkeypatch):
     monkeypatch.setenv("AGI_DHT_CONNECT", nodes)
     root = f"dht://{prefix[:-1]}"

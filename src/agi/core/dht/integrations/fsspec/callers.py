@@ -31,6 +31,9 @@ class Usage:
 
     def owners_error(self) -> type[BaseException] | None:
         """Returns the type of the exception because of which the file's owner is closing it, if any."""
+        handled = self.new_error()
+        if handled is not None and _is_handled_by("fsspec", handled):  # It could not open or close a wrapper.
+            return type(handled)
         error = _error_passed_to_exit()
         return None if error is None or error is self._earlier_error else type(error)
 
@@ -45,9 +48,9 @@ class Usage:
             self._opener,
             autocommit,
             is_entered=self.is_entered,
-            is_unwinding=error is not None and any(map(_is_leaving_failed_block, _callers())),
+            is_unwinding=error is not None and any(map(_is_leaving_failed_block, _frames())),
             block_error=block_error.__name__ if block_error else "",
-            pandas_error=type(error).__name__ if error is not None and _is_handled_by_pandas(error) else "",
+            pandas_error=type(error).__name__ if error is not None and _is_handled_by("pandas", error) else "",
             is_complete=self.is_complete,
         )
 
@@ -87,9 +90,9 @@ def _is_leaving_failed_block(frame: FrameType) -> bool:
     return frame.f_code.co_name == "__aexit__" or frame.f_code.co_code[frame.f_lasti] == dis.opmap["WITH_EXCEPT_START"]
 
 
-def _is_handled_by_pandas(error: BaseException) -> bool:
-    """Returns whether pandas itself is handling an exception, as in the `finally` clause of `to_excel`."""
-    return error.__traceback__ is not None and _package(error.__traceback__.tb_frame) == "pandas"
+def _is_handled_by(package: str, error: BaseException) -> bool:
+    """Returns whether a library itself is handling an exception, as in the `finally` clause of `to_excel`."""
+    return error.__traceback__ is not None and _package(error.__traceback__.tb_frame) == package
 
 
 def is_failure(kind: type[BaseException] | None) -> bool:
@@ -98,6 +101,11 @@ def is_failure(kind: type[BaseException] | None) -> bool:
 
 
 def _callers() -> Iterator[FrameType]:
+    """Yields the frames without those of contextlib, which only passes calls on, as a library's `ExitStack` does."""
+    return (frame for frame in _frames() if _package(frame) != "contextlib")
+
+
+def _frames() -> Iterator[FrameType]:
     """Yields this thread's frames from the inside out, starting at the first outside this file system."""
     frame: FrameType | None = sys._getframe(1)
     while frame is not None and str(frame.f_globals.get("__name__")).startswith(__name__.rpartition(".")[0]):

@@ -6,14 +6,11 @@ import asyncio
 import contextlib
 import errno
 import os
-import threading
 from collections.abc import AsyncIterator, Awaitable, Iterator
 from contextvars import ContextVar
-from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
-from weakref import WeakKeyDictionary
 
 from agi.core.dht.client.extension import addresses_of
 from agi.core.dht.integrations.base import SharedClient, in_thread, refuse_arguments
@@ -32,6 +29,7 @@ from agi.core.dht.integrations.fsspec.store import (
     file_info,
     normalize_path,
 )
+from agi.core.dht.integrations.fsspec.transactions import CallersTransaction, Transactions
 from agi.core.dht.local_mode.address import SCHEME
 from agi.core.dht.parts.large import size_of
 from agi.core.dht.parts.streaming import STEP_BYTES, split_at_chunks, write_all
@@ -76,14 +74,6 @@ class _Environment:
         with contextlib.suppress(FileNotFoundError):  # It has been deleted.
             directory = str(Path.cwd())
         return os.environ.get(CONNECT_VARIABLE), os.environ.get("AGI_DHT_IDENTITY"), directory
-
-
-@dataclass(slots=True)
-class _TransactionState:
-    """The transaction state of one thread or asyncio task."""
-
-    transaction: Any = None
-    has_started: bool = False
 
 
 class _TransferView:
@@ -176,8 +166,7 @@ class DHTFileSystem(AsyncFileSystem):
     ) -> None:
         refuse_arguments(options.keys() - _COMMON_OPTIONS, "the dht:// file system")
         ttl_to_ms(ttl_seconds)
-        self._callers: dict[int, WeakKeyDictionary[object, _TransactionState]] = {}
-        """By process ID, because a fork keeps the thread object but cannot end the thread's transaction."""
+        self._transactions = Transactions()
         super().__init__(batch_size=batch_size, **options)
         addresses = addresses_of(connect)
         certificate = identity or self._environment[1]
@@ -234,40 +223,22 @@ class DHTFileSystem(AsyncFileSystem):
             return [cls._strip_protocol(each) for each in path]
         return normalize_path(super()._strip_protocol(path))
 
-    # --- transactions. fsspec keeps their state in the file system, which all threads and tasks share.
-
-    def _caller(self) -> _TransactionState:
-        task = None
-        with contextlib.suppress(RuntimeError):  # No event loop is running.
-            task = asyncio.current_task()
-        owner = task or threading.current_thread()
-        callers = self._callers.setdefault(os.getpid(), WeakKeyDictionary())
-        caller = callers.get(owner)
-        if caller is None or (caller.transaction and caller.transaction.fs is None):  # It may have ended elsewhere.
-            caller = callers[owner] = _TransactionState()
-        return caller
+    # --- transactions
 
     @property
-    def _transaction(self) -> Any:
-        return self._caller().transaction
+    def transaction(self) -> CallersTransaction:
+        """A context whose files are stored when it ends. Each thread or asyncio task has its own."""
+        return self._transactions.current(self)
 
-    @_transaction.setter
-    def _transaction(self, transaction: Any) -> None:
-        self._caller().transaction = transaction
-
-    @property
-    def _intrans(self) -> bool:
-        return self._caller().has_started
-
-    @_intrans.setter
-    def _intrans(self, has_started: bool) -> None:
-        self._caller().has_started = has_started
+    def start_transaction(self) -> CallersTransaction:
+        self.transaction.start()
+        return self.transaction
 
     def end_transaction(self) -> None:
-        # The inherited method would return as if it had stored the other caller's files.
-        if not self._intrans and any(each.has_started for some in self._callers.values() for each in some.values()):
+        # Otherwise it would return as if it had stored the other caller's files.
+        if not self.transaction.has_started and self._transactions.any_started():
             raise RuntimeError("a transaction must be ended in the same thread or task that started it")
-        super().end_transaction()
+        self.transaction.complete()
 
     # --- listing
 
@@ -348,8 +319,9 @@ class DHTFileSystem(AsyncFileSystem):
 
     async def _mkdir(self, path: str, create_parents: bool = True, *, exist_ok: bool = False, **hints: Any) -> None:
         _check_keywords("mkdir", hints, "mode")  # universal_pathlib always passes POSIX permissions.
-        if not create_parents and not await self._isdir(self._parent(path)):
-            raise failure(errno.ENOENT, self._parent(path))
+        parent = self._strip_protocol(path).rpartition("/")[0]
+        if not create_parents and not await self._isdir(parent):
+            raise failure(errno.ENOENT, parent)
         await self._makedirs(path, exist_ok)
 
     async def _makedirs(self, path: str, exist_ok: bool = False) -> None:
@@ -652,12 +624,13 @@ class DHTFileSystem(AsyncFileSystem):
             if "r" in mode:
                 raise ValueError(f"a compressed file cannot be updated in place; got mode {mode!r}")
             mode = mode.replace("+", "")
-        autocommit = options.pop("autocommit", not self._intrans)
+        transaction = self.transaction
+        autocommit = options.pop("autocommit", not transaction.has_started)
         file = self._open(path, mode, block_size, autocommit, cache_options, **options)
         if compression:
             file.compress(compr[compression])
-        if self._intrans and not autocommit:
-            self.transaction.files.append(DeferredFile(file))
+        if transaction.has_started and not autocommit:
+            transaction.files.append(DeferredFile(file))
         return file
 
     def _open(
@@ -695,8 +668,7 @@ class DHTFileSystem(AsyncFileSystem):
             version = found
         if mode == "rb":
             assert old is not None
-            caching = {"block_size": block_size, "cache_type": cache_type, "cache_options": cache_options}
-            return ReadingFile(self, file_info(path, old), old, caching)
+            return ReadingFile(self, file_info(path, old), old, block_size, cache_type, cache_options)
         expiry: Expiry = self._ttl(ttl_seconds)
         if old is not None and ttl_seconds is None and store.ttl_seconds is None:
             expiry = expiry_of(old)
