@@ -82,7 +82,7 @@ async def test_nodes_with_their_own_home_form_and_a_newcomer_cannot_break_them(i
         outward, _ = await advice_of(first)
         assert "dht-2:" in await accounts[0].run(*in_shell(folder, outward))
         await accounts[0].run(home, *PUT)
-        await until((accounts[0].work / "my state/certs/ca.used").exists)
+        await until(lambda: not (accounts[0].work / "my state/certs/ca.unused").exists())
 
         newcomer, new_home = await start(accounts[2], ["dht-1"])
         outward, inward = await advice_of(newcomer)

@@ -6,6 +6,7 @@ import os
 import shlex
 import time
 from pathlib import Path
+from unittest import mock
 
 import pytest
 from waiting import HANG_S
@@ -16,9 +17,10 @@ from agi.core.dht.config import Config
 from agi.core.dht.node.lifecycle.tls_setup import certificate_of
 from agi.core.dht.protocol.access import ADMIN, USER, Principal
 from agi.core.dht.security import personal
-from agi.core.dht.security.authority import drop_old, issue_to_file, issue_unsaved, open_authority, rotate
+from agi.core.dht.security.authority import Authority, drop_old, issue_to_file, issue_unsaved, open_authority, rotate
 from agi.core.dht.security.identity import identity_of
 from agi.core.dht.security.node_certificate import personal_node_identity
+from agi.core.dht.security.personal_copy import Installer
 from agi.core.dht.security.personal_identity import personal_identity
 from agi.core.dht.security.revoked import read_marks, was_issued, write_marks
 
@@ -120,11 +122,28 @@ def copy_to(*arguments: object) -> int:
     return cli.main(["certs", "copy", *map(str, arguments), "--rsh", remote_shell])
 
 
+def create_personal_ca(directory: Path) -> Authority:
+    with mock.patch.dict(os.environ, {personal.HOME_VARIABLE: str(directory.parent)}):
+        return open_authority(directory, personal.CLUSTER)[0]
+
+
+def keep_only(there: Path, *names: str) -> None:
+    for path in there.iterdir():
+        if path.name not in names:
+            path.unlink()
+
+
+def copy_another_ca(there: Path) -> None:
+    other = there.parent.with_name("other") / "certs"
+    create_personal_ca(other)
+    Installer(other, str(there.parent), replaces=False).install(["env"], "HOST=there")
+
+
 @pytest.mark.posix
 def test_a_copy_keeps_the_hosts_earlier_key_and_later_revocations(directory, tmp_path):
     there = tmp_path / "there/certs"
     for each, marks in ((directory, {"ann": 5, "bob": 5}), (there, {"ann": 3, "bob": 7})):
-        open_authority(each, personal.CLUSTER)
+        create_personal_ca(each)
         write_marks(each, marks)
     earlier = (there / "ca.key").read_bytes()
     for _ in range(2):
@@ -143,15 +162,17 @@ def test_a_copy_keeps_the_hosts_earlier_key_and_later_revocations(directory, tmp
         lambda authority, there: issue_to_file(authority, there, ANN, (), 1),
         lambda authority, there: issue_unsaved(authority, there, ANN, 1),
         lambda authority, there: personal.mark_in_use(there),
+        lambda authority, there: keep_only(there, "ca.key", "ca.crt", "admin.pem"),
+        lambda authority, there: copy_another_ca(there),
     ],
-    ids=["an identity", "a printed identity", "a cluster"],
+    ids=["an identity", "a printed identity", "a cluster", "as 0.17.0 leaves it", "a copy"],
 )
 def test_a_ca_in_use_is_replaced_only_by_a_rotation_or_on_request(directory, use, tmp_path, capsys):
     def files() -> dict[str, bytes]:
         return {name: (there / name).read_bytes() for name in ("ca.key", "ca.crt", "admin.pem")}
 
     there = tmp_path / "there/certs"
-    use(open_authority(there, personal.CLUSTER)[0], there)
+    use(create_personal_ca(there), there)
     before = files()
     assert copy_to(there.parent) != 0
     assert "--replace" in capsys.readouterr().err
