@@ -164,12 +164,33 @@ async def test_the_wait_for_an_earlier_mset_ends_before_redis_py_times_out(comma
     now = asyncio.get_running_loop().time
     async with Cluster(1, factor=1) as cluster:
         ask = Caller(await cluster.client())
-        (await ask.session.store()).wide_writes.add(set(keys))
+        (await ask.session.store()).wide_writes.add(set(keys), Caller.beside(ask).session.id)
         began = now()
         (reply,) = await ask.together(" ".join([command, *keys]))
         assert str(reply).startswith("LOADING timed out waiting for an earlier write")
         assert 4 < now() - began < 5
         assert await ask("DBSIZE") == 0
+
+
+@pytest.mark.parametrize("command", ["MGET", "EXISTS", "MSET"])
+@pytest.mark.parametrize("write", ["MSET {}", "MULTI|MSET {}|EXEC"])
+async def test_a_connections_own_large_write_does_not_fail_its_next_command(
+    monkeypatch: pytest.MonkeyPatch, write: str, command: str
+) -> None:
+    keys = [f"k{number}" for number in range(4 * snapshots.KEYS_MAX)]
+    complete = Attempt._complete
+
+    async def complete_slowly(attempt: Attempt, intent_keys: list[bytes]) -> None:
+        await asyncio.sleep(2 * STEP_S)
+        await complete(attempt, intent_keys)
+
+    monkeypatch.setattr(Attempt, "_complete", complete_slowly)
+    async with Cluster(3) as cluster:
+        ask = Caller(await cluster.client())
+        for each_command in write.format(" ".join(f"{key} v" for key in keys)).split("|"):
+            await ask(each_command)
+        expected = {"MGET": [b"v"] * len(keys), "EXISTS": len(keys), "MSET": OK}
+        assert await ask(" ".join([command, *keys])) == expected[command]
 
 
 @pytest.mark.parametrize("nodes", [1, 3, 5])

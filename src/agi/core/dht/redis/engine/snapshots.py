@@ -23,6 +23,7 @@ from agi.core.dht.client.extension import AdapterTransaction, ClientCore, core_o
 from agi.core.dht.protocol.formats.record import ABSENT_FLAGS, FLAGS, HEADER, REGISTER, WRITER, hlc_of
 from agi.core.dht.protocol.registers.transaction_terms import KEYS_MAX, ReadValue
 from agi.core.dht.redis.engine.executor import STEP_S, Executor
+from agi.core.dht.redis.engine.session import Session
 from agi.core.dht.redis.resp.replies import error_of
 from agi.core.dht.runtime.backoff import Backoff
 from agi.core.dht.transactions import known_versions
@@ -77,9 +78,11 @@ class _Collect(NamedTuple):
         return {name for name, each in records if each and (each[FLAGS] & REGISTER or not any(each[WRITER]))}
 
 
-async def read_snapshot(store: Executor, names: Collection[str]) -> Values:
+async def read_snapshot(session: Session, names: Collection[str]) -> Values:
     """Returns the stored values of distinct keys. Those of the registers were all current at one instant of the call,
     and so were the others unless they kept changing. Raises RedisError, DHTError."""
+    store = await session.store()
+    await store.wide_writes.wait_for_own(names, session.id)
     core = core_of(store.client)
     now = asyncio.get_running_loop().time
     began = now()

@@ -2,6 +2,9 @@
 
 A command is wide if it has more keys than an ordinary transaction. At the nodes, it would poll each of those keys until
 its intent is resolved, which costs many times as much as the write itself. Correctness does not depend on this waiting.
+
+The wait for other connections' writes has a short limit. A connection's own writes have all been answered, and refusing
+its next command for their sake would fail a program that has no concurrency at all.
 """
 
 from __future__ import annotations
@@ -12,6 +15,8 @@ from collections.abc import Collection
 from agi.core.dht.protocol.registers.transaction_terms import KEYS_MAX
 from agi.core.dht.redis.resp.replies import error_of
 
+OWN_WAIT_S = 60.0
+"""After this long, a connection's own writes count like any others."""
 _TIMED_OUT = error_of("LOADING timed out waiting for an earlier write of these keys; nothing was written")
 
 
@@ -20,12 +25,15 @@ class WideWrites:
 
     def __init__(self) -> None:
         self._names: dict[asyncio.Future[None], set[str]] = {}
+        self._sessions: dict[asyncio.Future[None], int] = {}
 
-    def add(self, names: set[str]) -> asyncio.Future[None]:
+    def add(self, names: set[str], session_id: int) -> asyncio.Future[None]:
         """Notes a write until the caller cancels the returned future."""
         ended = asyncio.get_running_loop().create_future()
         self._names[ended] = names
+        self._sessions[ended] = session_id
         ended.add_done_callback(self._names.pop)
+        ended.add_done_callback(self._sessions.pop)
         return ended
 
     def release_all(self) -> None:
@@ -33,15 +41,22 @@ class WideWrites:
         for ended in self._names:
             ended.cancel()
 
+    async def wait_for_own(self, names: Collection[str], session_id: int) -> None:
+        """Waits for this connection's writes that have any of these keys."""
+        if own := [ended for ended in self._overlapping(names) if self._sessions[ended] == session_id]:
+            await asyncio.wait(own, timeout=OWN_WAIT_S)
+
     async def wait_for_earlier(
         self, names: Collection[str], seconds: float, own: asyncio.Future[None] | None = None
     ) -> None:
         """Waits for the writes that are noted now and have any of these keys. `own` is the caller's write. Raises
         RedisError if they take longer than `seconds`."""
-        if len(names) <= KEYS_MAX:
-            return
-        earlier = [ended for ended, others in self._names.items() if ended is not own and not others.isdisjoint(names)]
-        if earlier:
+        if earlier := [ended for ended in self._overlapping(names) if ended is not own]:
             _, unfinished = await asyncio.wait(earlier, timeout=seconds)
             if unfinished:
                 raise _TIMED_OUT
+
+    def _overlapping(self, names: Collection[str]) -> list[asyncio.Future[None]]:
+        if len(names) <= KEYS_MAX:
+            return []
+        return [ended for ended, others in self._names.items() if not others.isdisjoint(names)]
