@@ -289,7 +289,8 @@ class LaunchedNodes:
             return
         names: dict[str, str] = {}
         firsts = {each.host: names.setdefault(each.machine or each.host, each.host) for each in self.members}
-        if aliases := {host: first for host, first in firsts.items() if host != first}:
+        aliases = {host: first for host, first in firsts.items() if host != first}
+        if aliases:
             raise ListedTwice(aliases)
 
     def _check_stored_nodes(self) -> None:

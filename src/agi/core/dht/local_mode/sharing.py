@@ -11,7 +11,7 @@ from agi.core.dht.storage import files, retire
 
 def node_umask(folder: str, umask: int) -> int:
     """Returns the starter's umask, adjusted so that exactly the directory's writers may write the node's files.
-    That includes its socket, which admits whoever may write it. Raises OSError."""
+    That includes its socket, which admits every user who may write it. Raises OSError."""
     directory = Path(folder).stat()
     umask |= 0o022 & ~directory.st_mode
     if system.effective_user_id() == 0 != directory.st_uid:

@@ -50,7 +50,7 @@ class TopologyDeltas:
 
     def add(self, packed: bytes) -> None:
         if packed not in self._known:
-            with contextlib.suppress(StorageCorrupt):  # Whoever uses the topology reports that.
+            with contextlib.suppress(StorageCorrupt):  # The topology's reader reports that.
                 topology = unpack(packed)
                 self._known[packed] = _Known(topology.order, topology.origin, topology.digest, topology.in_transition)
             if len(self._known) > REMEMBERED:

@@ -37,7 +37,7 @@ class Admission:
 
 
 class Admissions:
-    """The admissions of one process. Whoever adds one discards it when the connection or call is over."""
+    """The admissions of one process. The caller that adds one discards it when the connection or call is over."""
 
     def __init__(self, identity: Identity) -> None:
         self.identity = identity

@@ -12,7 +12,7 @@ from agi.core.dht.types import Consistency
 
 
 def parts_reader(node: ClusterNode, call: ServiceCall) -> ReadRecords:
-    """Returns the function that reads parts for a call. Whoever may read a key may read its parts too."""
+    """Returns the function that reads parts for a call. A role that may read a key may read its parts too."""
     wanted = level_of(getattr(call.request, "consistency", 0)) or call.levels.read_consistency
 
     async def read_at(level: Consistency, keys: list[bytes]) -> list[bytes | None]:
