@@ -159,6 +159,9 @@ test-rdma: $(STAMP)  ## RDMA in an emulated machine; needs root on Debian
 test-site: $(STAMP)  ## emulated hosts with NFS, sshd and Slurm; needs root on Debian: ONLY="serve sbatch"
 	@$(BIN)/python -m lab site $(addprefix --only ,$(ONLY))
 
+test-physical: $(RUNS)  ## kill a node under load on a Slurm cluster, and print a report: ARGS="-N5 --partition=short"
+	@$(BIN)/python -m lab physical $(ARGS)
+
 test-containers: $(STAMP)  ## the image, the compose file and the chart; needs root on Debian
 	@ENGINE=$(ENGINE) timeout --signal INT --kill-after 60 1800 $(BIN)/python -m pytest -n 0 -rs --timeout 1200 --durations 5 tests/containers
 
