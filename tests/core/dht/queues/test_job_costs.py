@@ -154,6 +154,27 @@ async def test_sixteen_ranks_submit_a_campaign_about_as_fast_as_one(cluster: Clu
     assert all_s < one_s + 2, costs
 
 
+@pytest.mark.parametrize("is_keyed", [False, True])
+def test_unrelated_fan_outs_do_not_wait_for_each_other(is_keyed) -> None:
+    async def run(cluster: Cluster) -> None:
+        cluster.rule(lambda *_: (0.005,))
+        queue = (await cluster.client()).queue("jobs")
+        first, *others = await queue.submit_many([b""] * 21)
+
+        async def fan_out(root):
+            keys = [f"{root.id} {number}" for number in range(10)] if is_keyed else None
+            await queue.submit_many([b""] * 10, keys=keys, after=[root])
+
+        seconds = []
+        for roots in ([first], others):
+            began = now()
+            await asyncio.gather(*map(fan_out, roots))
+            seconds.append(now() - began)
+        assert seconds[1] < 3 * seconds[0], seconds
+
+    in_virtual_time()(run)()
+
+
 @pytest.mark.parametrize("jobs", [60, pytest.param(None, marks=pytest.mark.heavy)])
 def test_a_released_fan_out_drains_without_overfilling_its_store(jobs) -> None:
     """With None, the blocked jobs fill the store."""
