@@ -76,7 +76,8 @@ async def test_a_cluster_forms_where_hosts_resolve_their_own_names_to_loopback(t
     async with hosts(tmp_path, 2) as (one, two), AsyncExitStack() as stack:
         name_all(tmp_path, NAMES)
         for option in "--host=dht-1", "--peers=dht-1:7000":
-            with pytest.raises(AssertionError, match=rf"resolves only to 127.0.1.1.*\({SUBNET}.1\), or use localhost"):
+            advice = rf"\({SUBNET}.1\), or replace dht-1 with localhost"
+            with pytest.raises(AssertionError, match=rf"resolves only to 127.0.1.1.*{advice}"):
                 await one.run(Path(sys.executable).with_name("agi-dht"), "serve", option)
         (tmp_path / "dht-2.hosts").write_text(f"127.0.0.1 localhost dht-2\n{SUBNET}.1 dht-1\n")
         options = {host: ["--host", NAMES[host.name]] if names_address else [] for host in (one, two)}

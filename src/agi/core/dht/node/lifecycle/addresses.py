@@ -48,7 +48,7 @@ async def listen_hosts(config: Config) -> list[str]:
     except ConnectFailed as error:
         raise ConnectFailed(f"cannot listen: {error}; set dht.network.host to an address of this machine") from error
     if _is_own_name(host) and all(map(is_loopback, found)):
-        raise _unreachable(config, f"{config.typed('dht.network.host')} is {host}", found[0])
+        raise _unreachable(config, config.typed("dht.network.host"), host, found[0])
     return found
 
 
@@ -60,15 +60,15 @@ async def _check_own_name_as_peer(config: Config) -> None:
     if port == config.network.port and _is_own_name(host):
         found = await _own_host_addresses(Resolver())
         if found and all(map(is_loopback, found)):
-            raise _unreachable(config, f"the only peer is {host}", found[0])
+            raise _unreachable(config, "the only peer", host, found[0])
 
 
-def _unreachable(config: Config, problem: str, loopback: str) -> ConfigError:
+def _unreachable(config: Config, what: str, name: str, loopback: str) -> ConfigError:
     reachable = [address for _, address in system.interface_addresses() if not is_loopback(address)]
     return ConfigError(
-        f"{problem}, which resolves only to {loopback} here, so no other host could connect. Set "
+        f"{what} is {name}, which resolves only to {loopback} here, so no other host could connect. Set "
         f"{config.typed('dht.network.host')} to this machine's address ({' or '.join(reachable) or 'none was found'}), "
-        "or use localhost to serve only this machine"
+        f"or replace {name} with localhost everywhere to serve only this machine"
     )
 
 
