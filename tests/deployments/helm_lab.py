@@ -1,16 +1,15 @@
 """Takes the chart's CA through its life on a real API server. It must be the first process of private namespaces.
 
-Its argument is the chart. Helm has rights in one namespace only.
+Its arguments are the chart and that of the last release. Helm has rights in one namespace only.
 """
 
 from __future__ import annotations
 
 import json
 import os
-import shutil
 import subprocess
 import sys
-from pathlib import Path
+import threading
 
 from scheduler_lab import call, start_api_server
 
@@ -38,15 +37,10 @@ def ca_after(*helm: str) -> str:
     return ca_in(f"{helm[1]}-ca")
 
 
-def without_keep(chart: str) -> str:
-    """Returns a chart whose Secret is like that of 0.17.0."""
-    template = Path(shutil.copytree(chart, "earlier"), "templates/ca.yaml")
-    template.write_text(template.read_text().replace("  annotations: {helm.sh/resource-policy: keep}\n", ""))
-    return "./earlier"
-
-
-def main(chart: str) -> None:
+def main(chart: str, earlier: str) -> None:
     start_api_server()
+    while run("kubectl", "get", "--raw=/readyz").returncode:  # Until then, the built-in roles may be missing.
+        threading.Event().wait(0.2)
     succeed(
         "kubectl", "create", "role", "owner", "--verb=*", "--resource=secrets,services,statefulsets.apps,pdb.policy"
     )
@@ -57,7 +51,6 @@ def main(chart: str) -> None:
     assert ca_after("install", "one", chart) == first
     succeed("helm", "install", "one", chart, "--namespace=new", "--create-namespace")
 
-    earlier = without_keep(chart)
     for name, options in (("two", ()), ("three", ("--set", "certs=three-ca"))):
         before = ca_after("install", name, earlier)
         assert before != first
@@ -73,4 +66,4 @@ def main(chart: str) -> None:
 
 
 if __name__ == "__main__":
-    main(sys.argv[1])
+    main(*sys.argv[1:])

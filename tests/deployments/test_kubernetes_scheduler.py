@@ -13,6 +13,8 @@ import pytest
 import yaml
 from private import run_privately
 
+from lab.releases import RELEASE, export
+
 HERE = Path(__file__).parent
 CHART = HERE.parents[1] / "deploy/helm/agi-dht"
 TEMPLATE = ("helm", "template", "dht", CHART, "--set", "ca=own")
@@ -36,7 +38,8 @@ def test_pods_are_spread_over_machines_and_zones(tmp_path: Path, zones: str, cou
 
 
 def test_the_chart_never_replaces_or_deletes_its_ca(tmp_path: Path) -> None:
-    run_privately(tmp_path, sys.executable, HERE / "helm_lab.py", CHART)
+    export(RELEASE, tmp_path, "deploy/helm")
+    run_privately(tmp_path, sys.executable, HERE / "helm_lab.py", CHART, tmp_path / "deploy/helm/agi-dht")
 
 
 def test_a_pod_has_no_rack_unless_one_is_set() -> None:
