@@ -72,7 +72,8 @@ class Comparison:
         if self._if_changed == "keep":
             return old.digest
         if self._has_changed(job, old):
-            digest = inputs.digest
+            # After a retry with "keep", the old digest stands for another body than the one that it was made from.
+            digest = digest_of(old.digest) if inputs.digest.startswith(old.digest) else inputs.digest
         else:
             digest = digest_of(old.digest + old.failures) if old.entry in self.outdated else old.digest
         return provisional(digest) if is_provisional(old.digest) else digest  # Its dependents must see the change.
