@@ -18,6 +18,7 @@ from agi.core.dht.redis.commands import batched
 from agi.core.dht.redis.commands.batched import ATOMIC_DELETE_BYTES_MAX
 from agi.core.dht.redis.engine import snapshots, starved_reads
 from agi.core.dht.redis.engine.executor import STEP_S, Executor
+from agi.core.dht.redis.engine.session import Session
 from agi.core.dht.redis.resp.replies import OK
 from agi.core.dht.transactions.attempt import Attempt
 from agi.core.dht.types import VALUE_BYTES_MAX
@@ -173,9 +174,9 @@ async def test_the_wait_for_an_earlier_mset_ends_before_redis_py_times_out(comma
 
 
 @pytest.mark.parametrize("command", ["MGET", "EXISTS", "MSET"])
-@pytest.mark.parametrize("write", ["MSET {}", "MULTI|MSET {}|EXEC"])
+@pytest.mark.parametrize(("write", "copies"), [("MSET {}", 0), ("MSET {}", 1), ("MULTI|MSET {}|EXEC", 0)])
 async def test_a_connections_own_large_write_does_not_fail_its_next_command(
-    monkeypatch: pytest.MonkeyPatch, write: str, command: str
+    monkeypatch: pytest.MonkeyPatch, write: str, copies: int, command: str
 ) -> None:
     keys = [f"k{number}" for number in range(4 * snapshots.KEYS_MAX)]
     complete = Attempt._complete
@@ -185,10 +186,14 @@ async def test_a_connections_own_large_write_does_not_fail_its_next_command(
         await complete(attempt, intent_keys)
 
     monkeypatch.setattr(Attempt, "_complete", complete_slowly)
+    monkeypatch.setattr(batched, "ONE_ROUND_KEYS", snapshots.KEYS_MAX)
     async with Cluster(3) as cluster:
         ask = Caller(await cluster.client())
-        for each_command in write.format(" ".join(f"{key} v" for key in keys)).split("|"):
-            await ask(each_command)
+        store = await ask.session.store()
+        monkeypatch.setattr(Session, "store", AsyncMock(return_value=store))
+        callers = [*(Caller.beside(ask) for _ in range(copies)), ask]
+        for step in write.format(" ".join(f"{key} v" for key in keys)).split("|"):
+            await asyncio.gather(*(caller(step) for caller in callers))
         expected = {"MGET": [b"v"] * len(keys), "EXISTS": len(keys), "MSET": OK}
         assert await ask(" ".join([command, *keys])) == expected[command]
 

@@ -25,16 +25,22 @@ class WideWrites:
 
     def __init__(self) -> None:
         self._names: dict[asyncio.Future[None], set[str]] = {}
-        self._sessions: dict[asyncio.Future[None], int] = {}
+        self._sessions: dict[asyncio.Future[None], set[int]] = {}
 
     def add(self, names: set[str], session_id: int) -> asyncio.Future[None]:
         """Notes a write until the caller cancels the returned future."""
         ended = asyncio.get_running_loop().create_future()
         self._names[ended] = names
-        self._sessions[ended] = session_id
+        self._sessions[ended] = {session_id}
         ended.add_done_callback(self._names.pop)
         ended.add_done_callback(self._sessions.pop)
         return ended
+
+    def share(self, names: set[str], session_id: int) -> None:
+        """Counts the writes of exactly these keys as this connection's own, because its copy has shared a commit."""
+        for ended, others in self._names.items():
+            if others == names:
+                self._sessions[ended].add(session_id)
 
     def release_all(self) -> None:
         """Lets every waiting command go ahead. During an outage they would otherwise fail one after another."""
@@ -43,7 +49,7 @@ class WideWrites:
 
     async def wait_for_own(self, names: Collection[str], session_id: int) -> None:
         """Waits for this connection's writes that have any of these keys."""
-        if own := [ended for ended in self._overlapping(names) if self._sessions[ended] == session_id]:
+        if own := [ended for ended in self._overlapping(names) if session_id in self._sessions[ended]]:
             await asyncio.wait(own, timeout=OWN_WAIT_S)
 
     async def wait_for_earlier(
