@@ -27,7 +27,6 @@ BREAKS = (
     Break("A job with `key=` and `after=` lasts as long as its dependencies", r"Queue: submit: result_ttl was 86400"),
     Break("A dependency with a key takes 10 more bytes of a job's 4 MiB"),
     Break("`agi-dht queue --cancel` takes any other text than an id as a key"),
-    Break("Deleting a queue interrupts its running jobs that have keys"),
     Break("A late retry of gRPC's `AddJobs` may fail with UNKNOWN"),
     Break("`agi-dht queue --jobs`, `--job` and `--dead` print a job's key"),
     Break("The errors of a job with a key name it by that key"),
