@@ -42,7 +42,7 @@ BREAKS = (
     Break("A relative `AGI_DHT_HOME` is relative to the directory in which a node starts"),
     Break("Root gives a new personal CA to the owner of the home"),
     Break("An `MGET` no longer locks busy keys"),
-    Break("A Redis command waits at most 4.5 s for an earlier large write of its keys"),
+    Break("A read or `MSET` of over 128 keys waits at most 4.5 s for other connections' large writes of them"),
     Break("`load` refuses more rows that have two readings"),
     Break(
         "Seven misleading metrics are gone",
