@@ -60,7 +60,7 @@ def _fields_of(value: Any) -> Mapping[Any, Any] | None:
     if dataclasses.is_dataclass(value):
         return {field.name: getattr(value, field.name, None) for field in dataclasses.fields(value)}
     if hasattr(value, "__attrs_attrs__"):
-        names = (field.name for field in value.__attrs_attrs__)
+        names = [*(field.name for field in value.__attrs_attrs__), *getattr(value, "__dict__", ())]
         return {name: getattr(value, name, None) for name in names if not name.startswith("_")}  # As msgspec does.
     if hasattr(value, "model_dump"):
         return {None: value.model_dump()}  # It keeps sets, and a root model need not be a map.
