@@ -139,6 +139,11 @@ def copy_another_ca(there: Path) -> None:
     Installer(other, str(there.parent), replaces=False).install(["env"], "HOST=there")
 
 
+def copy_to_a_cluster(there: Path) -> None:
+    with mock.patch.dict(os.environ, {personal.HOME_VARIABLE: str(there.parent)}):
+        assert copy_to(there.parent.with_name("node")) == 0
+
+
 @pytest.mark.posix
 def test_a_copy_keeps_the_hosts_earlier_key_and_later_revocations(directory, tmp_path):
     there = tmp_path / "there/certs"
@@ -164,8 +169,9 @@ def test_a_copy_keeps_the_hosts_earlier_key_and_later_revocations(directory, tmp
         lambda authority, there: personal.mark_in_use(there),
         lambda authority, there: keep_only(there, "ca.key", "ca.crt", "admin.pem"),
         lambda authority, there: copy_another_ca(there),
+        lambda authority, there: copy_to_a_cluster(there),
     ],
-    ids=["an identity", "a printed identity", "a cluster", "as 0.17.0 leaves it", "a copy"],
+    ids=["an identity", "a printed identity", "a cluster", "as 0.17.0 leaves it", "a copy", "a copy's source"],
 )
 def test_a_ca_in_use_is_replaced_only_by_a_rotation_or_on_request(directory, use, tmp_path, capsys):
     def files() -> dict[str, bytes]:
