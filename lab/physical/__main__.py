@@ -73,7 +73,8 @@ def main(arguments: list[str] | None = None) -> int:
 def _environment() -> dict[str, str]:
     """Leaves out the variables that would change the defaults, or that belong to an enclosing job."""
     ignored = ("DHT_", "AGI_DHT_", "SLURM_")
-    return {name: value for name, value in os.environ.items() if name == "SLURM_CONF" or not name.startswith(ignored)}
+    kept = ("SLURM_CONF", "SLURM_CONF_SERVER")  # sbatch finds its cluster by these.
+    return {name: value for name, value in os.environ.items() if name in kept or not name.startswith(ignored)}
 
 
 def _run_here(command: list[str], log: Path) -> int:

@@ -45,3 +45,14 @@ def test_the_verdict(
     assert code == bool(fault)
     assert not [private for private in (str(tmp_path), str(physical.ROOT), "127.0.0.1") if private in report]
     assert not list(work.iterdir())
+
+
+def test_sbatch_finds_its_cluster_but_no_enclosing_job(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    sbatch = tmp_path / "sbatch"
+    sbatch.write_text(f"#!/bin/sh\nenv | grep ^SLURM_ >{tmp_path}/seen\nexit 1\n")
+    sbatch.chmod(0o700)
+    monkeypatch.setenv("PATH", str(tmp_path), prepend=":")
+    for name in "SLURM_CONF", "SLURM_CONF_SERVER", "SLURM_JOB_ID":
+        monkeypatch.setenv(name, "1")
+    assert physical.main([f"--directory={tmp_path}"]) == 1
+    assert {*(tmp_path / "seen").read_text().split()} == {"SLURM_CONF=1", "SLURM_CONF_SERVER=1"}
