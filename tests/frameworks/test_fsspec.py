@@ -466,6 +466,14 @@ def test_a_transaction_defers_its_files(fs):
         assert int(fs.cat("b")) == int(data)
 
 
+def test_a_transaction_that_has_ended_cannot_start_again(fs):
+    with fs.transaction as transaction:
+        fs.write_text("first", "1")
+    with pytest.raises(RuntimeError, match="has ended"), transaction:
+        fs.write_text("second", "2")
+    assert fs.find("") == ["first"]
+
+
 def test_a_transaction_leaves_other_threads_alone(fs, options):
     def save_in_a_transaction():
         with fs.transaction:
@@ -1166,6 +1174,21 @@ atexit.register(fs.put, {str(tmp_path / "up")!r}, "f")
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60, check=True)
     assert not done.stderr
     assert (tmp_path / "down").read_bytes() == fs.cat("f") == b"state"
+
+
+def test_an_exit_handler_may_be_older_than_the_import_of_fsspec(fs, options):
+    program = f"""
+import atexit
+from agi.core.dht import DHTClient
+atexit.register(lambda: fs.mv("draft", "final"))
+atexit.register(lambda: fs.pipe("draft", b"last"))
+from agi.core.dht.integrations.fsspec import DHTFileSystem
+fs = DHTFileSystem(**{options!r})
+fs.pipe("draft", b"first")
+"""
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60, check=True)
+    assert not done.stderr
+    assert fs.cat(fs.find("")) == {"final": b"last"}
 
 
 def test_commit_returns_only_if_the_file_is_stored(fs):

@@ -15,6 +15,7 @@ from typing import Any
 from agi.core.dht.client.extension import addresses_of
 from agi.core.dht.integrations.base import SharedClient, in_thread, refuse_arguments
 from agi.core.dht.integrations.frameworks import needs
+from agi.core.dht.integrations.fsspec.blocking import blocking_loop
 from agi.core.dht.integrations.fsspec.downloads import Download
 from agi.core.dht.integrations.fsspec.files import DeferredFile, ReadingFile, TextFile, WritingFile
 from agi.core.dht.integrations.fsspec.serialized import FileLock, SerializedText
@@ -38,7 +39,7 @@ from agi.core.dht.types import CONNECT_VARIABLE, Entry, seconds_of, ttl_to_ms
 
 with needs("fsspec"):
     from fsspec import register_implementation
-    from fsspec.asyn import AsyncFileSystem, get_loop, sync
+    from fsspec.asyn import AsyncFileSystem, sync
     from fsspec.callbacks import DEFAULT_CALLBACK
     from fsspec.compression import compr
     from fsspec.core import get_compression
@@ -133,6 +134,9 @@ class DHTFileSystem(AsyncFileSystem):
     A signal handler may use a file, except under gevent. It must not wait for another thread that uses one, because it
     may have interrupted the call that this thread is waiting for.
 
+    Import this module before you register an exit handler that uses the file system, because the client stops its
+    thread in an exit handler of its own.
+
     If a file and a directory have the same name, a transfer applies to the file, unless it is recursive or the name
     ends in a slash.
 
@@ -167,6 +171,8 @@ class DHTFileSystem(AsyncFileSystem):
         refuse_arguments(options.keys() - _COMMON_OPTIONS, "the dht:// file system")
         ttl_to_ms(ttl_seconds)
         self._transactions = Transactions()
+        if not options.get("asynchronous") and not options.get("loop"):
+            options["loop"] = blocking_loop()
         super().__init__(batch_size=batch_size, **options)
         addresses = addresses_of(connect)
         certificate = identity or self._environment[1]
@@ -213,9 +219,9 @@ class DHTFileSystem(AsyncFileSystem):
     def loop(self) -> Any:
         """The event loop of the blocking methods. Unlike the inherited property, it also works after a fork."""
         try:
-            return super().loop or get_loop()
+            return super().loop or blocking_loop()
         except RuntimeError:  # This process is a fork.
-            return get_loop()
+            return blocking_loop()
 
     @classmethod
     def _strip_protocol(cls, path: Any) -> Any:

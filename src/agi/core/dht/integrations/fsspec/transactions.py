@@ -21,6 +21,8 @@ class CallersTransaction(Transaction):
     has_started = False
 
     def start(self) -> None:
+        if self.has_ended:  # No file would join it.
+            raise RuntimeError("this transaction has ended: get a new one from `fs.transaction`")
         self.files.clear()
         self.has_started = True
 
