@@ -198,6 +198,26 @@ async def test_a_connections_own_large_write_does_not_fail_its_next_command(
         assert await ask(" ".join([command, *keys])) == expected[command]
 
 
+async def test_a_resent_mset_does_not_overtake_the_one_that_waits_for_its_connection(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    keys = [f"k{number}" for number in range(2 * snapshots.KEYS_MAX)]
+    mset = " ".join(["MSET", *(f"{key} old" for key in keys)])
+    async with Cluster(3) as cluster:
+        ask = Caller(await cluster.client())
+        store = await ask.session.store()
+        monkeypatch.setattr(Session, "store", AsyncMock(return_value=store))
+        resolving = store.wide_writes.add(set(keys), ask.session.id)
+        asyncio.get_running_loop().call_later(6, resolving.cancel)
+        abandoned = asyncio.create_task(ask(mset))
+        await asyncio.sleep(5)
+        reconnected = Caller.beside(ask)
+        assert await reconnected(mset) == OK
+        await reconnected("SET k0 new")
+        assert await abandoned == OK
+        assert await reconnected("GET k0") == b"new"
+
+
 @pytest.mark.parametrize("nodes", [1, 3, 5])
 async def test_a_read_finds_no_absent_key_and_is_repeated_only_after_a_change(
     monkeypatch: pytest.MonkeyPatch, nodes: int

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Collection
+from itertools import takewhile
 
 from agi.core.dht.protocol.registers.transaction_terms import KEYS_MAX
 from agi.core.dht.redis.resp.replies import error_of
@@ -37,32 +38,36 @@ class WideWrites:
         return ended
 
     def share(self, names: set[str], session_id: int) -> None:
-        """Counts the writes of exactly these keys as this connection's own, because its copy has shared a commit."""
+        """Counts the oldest write of exactly these keys as this connection's own, because it has shared a commit."""
         for ended, others in self._names.items():
             if others == names:
                 self._sessions[ended].add(session_id)
+                return
 
     def release_all(self) -> None:
         """Lets every waiting command go ahead. During an outage they would otherwise fail one after another."""
         for ended in self._names:
             ended.cancel()
 
-    async def wait_for_own(self, names: Collection[str], session_id: int) -> None:
-        """Waits for this connection's writes that have any of these keys."""
-        if own := [ended for ended in self._overlapping(names) if session_id in self._sessions[ended]]:
-            await asyncio.wait(own, timeout=OWN_WAIT_S)
+    async def wait_for_own(
+        self, names: Collection[str], session_id: int, own: asyncio.Future[None] | None = None
+    ) -> None:
+        """Like `wait_for_earlier`, for this connection's writes. It raises no error."""
+        if earlier := [ended for ended in self._earlier(names, own) if session_id in self._sessions[ended]]:
+            await asyncio.wait(earlier, timeout=OWN_WAIT_S)
 
     async def wait_for_earlier(
         self, names: Collection[str], seconds: float, own: asyncio.Future[None] | None = None
     ) -> None:
-        """Waits for the writes that are noted now and have any of these keys. `own` is the caller's write. Raises
+        """Waits for the writes that have any of these keys, and were noted before `own`, the caller's write. Raises
         RedisError if they take longer than `seconds`."""
-        if earlier := [ended for ended in self._overlapping(names) if ended is not own]:
+        if earlier := self._earlier(names, own):
             _, unfinished = await asyncio.wait(earlier, timeout=seconds)
             if unfinished:
                 raise _TIMED_OUT
 
-    def _overlapping(self, names: Collection[str]) -> list[asyncio.Future[None]]:
+    def _earlier(self, names: Collection[str], own: asyncio.Future[None] | None) -> list[asyncio.Future[None]]:
         if len(names) <= KEYS_MAX:
             return []
-        return [ended for ended, others in self._names.items() if not others.isdisjoint(names)]
+        noted = takewhile(lambda ended: ended is not own, self._names)
+        return [ended for ended in noted if not self._names[ended].isdisjoint(names)]
