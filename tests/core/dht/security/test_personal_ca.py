@@ -210,6 +210,7 @@ def test_a_host_that_fails_does_not_keep_the_ca_from_the_others(tmp_path, capsys
     assert copy_to(tmp_path / "broken", tmp_path / "sound") != 0
     assert f"not copied to {tmp_path / 'broken'}" in capsys.readouterr().err
     assert (tmp_path / "sound/certs/ca.key").exists()
+    assert not (personal.directory() / personal.UNUSED).exists()
 
 
 @pytest.mark.real_time
