@@ -151,11 +151,13 @@ def test_private_names_come_only_from_libraries_with_an_upper_bound() -> None:
     bounded = {match[1] for each in required if (match := re.match(r"([\w-]+)>=[\d.]+,<", each))}
     allowed = {"agi", "lab", "_typeshed", *sys.stdlib_module_names, *bounded}
     distributions = {"agents": "openai-agents"}
+    documented = "fsspec.asyn.AsyncFileSystem._"  # fsspec names the coroutine of each public method like this.
     private = [
         f"{file}: {name}"
         for file, text in _texts().items()
         for name in _library_names(ast.parse(text))
         if re.search(r"\._(?!_)|^click\.parser\b", name)
+        if name not in (f"{documented}copy", f"{documented}get", f"{documented}put")
         if distributions.get(top := name.partition(".")[0], top) not in allowed
     ]
     assert private == []
