@@ -79,6 +79,7 @@ def test_the_page_of_limits_is_current() -> None:
 
 
 @pytest.mark.real_time
+@pytest.mark.skipif(sys.platform == "win32", reason="the pages describe commands that Windows refuses")
 @pytest.mark.parametrize("name", ["alerts", "commands"])
 def test_generated_pages_are_current(name: str) -> None:
     command = [sys.executable, ROOT / f"scripts/{name}_page.py"]

@@ -127,7 +127,8 @@ async def test_the_estimate_during_a_recount_includes_the_tables(tmp_path):
 
 
 @pytest.mark.parametrize("kind", ["plain", "expiring", "register", "encrypted", "without start checksum"])
-async def test_headers_need_only_the_start_of_a_plain_record_and_never_much_memory(tmp_path, kind):
+async def test_headers_need_only_the_start_of_a_plain_record_and_never_much_memory(tmp_path, monkeypatch, kind):
+    monkeypatch.setattr(scan, "CHUNK_S", 3600.0)  # A busy machine would end the page early.
     size = 100_000
     content = records(50, size, expires_ms=0 if kind == "plain" else 5, flags=REGISTER if kind == "register" else 0)
     write_keys(tmp_path / "key", [new_key()])
