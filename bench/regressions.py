@@ -1,6 +1,6 @@
 """Compares the CPU time of ordinary workloads with that of the last release, and fails if any has grown by over 30 %.
 
-    python -m bench regressions [--release 0.17.0] [--rounds 5] [--copies 2] [--only get,put]
+    python -m bench regressions [--release VERSION] [--rounds 5] [--copies 2] [--only get,put]
 
 Each version runs its own client and nodes (`regression_workloads.py`). They take turns, because the speed of a machine
 drifts, and a workload's ratio is the median over the rounds. A process can also stay faster or slower than its twin for

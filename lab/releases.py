@@ -7,9 +7,9 @@ import subprocess
 import tarfile
 from pathlib import Path
 
-RELEASE = "0.17.0"
+RELEASE = "0.18.0"
 """The last release, whose programs keep working and whose nodes can serve beside today's."""
-COMMITS = {RELEASE: "9ba2dd46"}
+COMMITS = {RELEASE: "c00489d3", "0.17.0": "9ba2dd46"}
 ROOT = Path(__file__).parents[1]
 GIT_TIMEOUT_S = 120.0
 

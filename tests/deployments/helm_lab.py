@@ -1,6 +1,6 @@
 """Takes the chart's CA through its life on a real API server. It must be the first process of private namespaces.
 
-Its arguments are the chart and that of the last release. Helm has rights in one namespace only.
+Its arguments are the chart and that of a release. Helm has rights in one namespace only.
 """
 
 from __future__ import annotations

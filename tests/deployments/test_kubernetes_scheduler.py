@@ -13,7 +13,7 @@ import pytest
 import yaml
 from private import run_privately
 
-from lab.releases import RELEASE, export
+from lab.releases import COMMITS, export
 
 HERE = Path(__file__).parent
 CHART = HERE.parents[1] / "deploy/helm/agi-dht"
@@ -37,8 +37,9 @@ def test_pods_are_spread_over_machines_and_zones(tmp_path: Path, zones: str, cou
         assert {*Counter(map(machines.get, chosen)).values()} == {count // len({*zones})}, chosen
 
 
-def test_the_chart_never_replaces_or_deletes_its_ca(tmp_path: Path) -> None:
-    export(RELEASE, tmp_path, "deploy/helm")
+@pytest.mark.parametrize("release", COMMITS)
+def test_the_chart_never_replaces_or_deletes_its_ca(tmp_path: Path, release: str) -> None:
+    export(release, tmp_path, "deploy/helm")
     run_privately(tmp_path, sys.executable, HERE / "helm_lab.py", CHART, tmp_path / "deploy/helm/agi-dht")
 
 

@@ -1,4 +1,4 @@
-"""A node or client that is older than the last release gets one error, which names the upgrade step."""
+"""A node or client that is older than 0.17.0 gets one error, which names the upgrade step."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The last release's workers run the jobs that today's clients submit."""
+"""Workers of 0.17.0, which know no digests, run the jobs that today's clients submit."""
 
 from __future__ import annotations
 

@@ -19,6 +19,7 @@ from upgrades.unpacked import package
 from upgrades.upgrade_support import Mixed, _with
 from waiting import HANG_S
 
+from agi.core import dht
 from agi.core.dht import DHTClient
 from agi.core.dht.client.api.admin.membership import ChangeMonitor
 from lab.releases import RELEASE, ROOT, export
@@ -39,8 +40,8 @@ REPLACED_METRICS = {
 }
 
 
-class Caller(dict):
-    """A client process, and its report once it has ended."""
+class Caller:
+    """A client process that runs calls.py."""
 
     def __init__(self, process: asyncio.subprocess.Process) -> None:
         self._process = process
@@ -53,18 +54,20 @@ class Caller(dict):
 
 @asynccontextmanager
 async def _calling(package: Path | None, name: str, addresses: list[str]) -> AsyncIterator[Caller]:
-    """Runs a client process in the background."""
+    """Runs a client process in the background, and checks in the end that none of its calls has failed."""
     process = await asyncio.create_subprocess_exec(
         *_with(package, [sys.executable, calls.__file__, name, *addresses]),
         stdin=asyncio.subprocess.PIPE,
         stdout=asyncio.subprocess.PIPE,
     )
     try:
-        told = Caller(process)
-        yield told
+        yield Caller(process)
         async with asyncio.timeout(60):
             out, _ = await process.communicate(b"")  # This ends its stdin.
-        told |= json.loads(out)
+        report = json.loads(out)
+        assert Path(report["package"]).is_relative_to(package or dht.__file__)
+        assert report["failures"] == []
+        assert report["calls"] > CALLS_MIN
     finally:
         if process.returncode is None:
             process.kill()
@@ -72,11 +75,12 @@ async def _calling(package: Path | None, name: str, addresses: list[str]) -> Asy
 
 
 class Configured(Mixed):
-    """Three nodes of the last release, which read its sample configuration file."""
+    """Three nodes of a release, which read its sample configuration file."""
 
-    def __init__(self, folder: Path, old: Path) -> None:
+    def __init__(self, folder: Path, release: str) -> None:
+        old = package(release)
         super().__init__(folder, old, old, old)
-        export(RELEASE, folder, SAMPLE)
+        export(release, folder, SAMPLE)
         self.file = folder / SAMPLE
 
     def command(self, i: int) -> list[str]:
@@ -118,10 +122,12 @@ class Configured(Mixed):
 
 
 class Guide:
-    """The numbered list in docs/upgrading.md."""
+    """The numbered list in docs/upgrading.md, and the release from which it starts."""
 
     def __init__(self) -> None:
-        self.remaining = re.findall(r"^\d+\. \*\*(.+)", (ROOT / "docs/upgrading.md").read_text(), re.MULTILINE)
+        page = (ROOT / "docs/upgrading.md").read_text()
+        [self.release] = re.findall(r"^## From (\S+)$", page, re.MULTILINE)
+        self.remaining = re.findall(r"^\d+\. \*\*(.+)", page, re.MULTILINE)
 
     def step(self, start: str) -> None:
         """Checks that the list's next step begins with these words."""
@@ -129,11 +135,25 @@ class Guide:
 
 
 @pytest.mark.long
+async def test_a_rolling_upgrade_from_the_last_release_fails_no_call(tmp_path: Path) -> None:
+    async with (
+        Configured(tmp_path, RELEASE) as cluster,
+        _calling(None, "today", cluster.addresses) as today,
+        _calling(package(RELEASE), "released", cluster.addresses) as released,
+    ):
+        for i in range(3):
+            await asyncio.gather(released.make_calls(), today.make_calls())
+            await cluster.change(i, None)
+            await cluster.cli(None, "wait-healthy")
+        await asyncio.gather(released.make_calls(), today.make_calls())
+
+
+@pytest.mark.long
 async def test_the_guides_steps_upgrade_a_cluster_and_fail_no_call(tmp_path: Path) -> None:
-    old = package(RELEASE)
-    backup = tmp_path / "backup"
     guide = Guide()
-    async with Configured(tmp_path, old) as cluster, DHTClient() as client:
+    old = package(guide.release)
+    backup = tmp_path / "backup"
+    async with Configured(tmp_path, guide.release) as cluster, DHTClient() as client:
         await client.connect(cluster.addresses)
         await cluster.cli(old, *TENANT_ROLE, "--read", "journal:", "--write", "journal:")
         ann, bob = await cluster.tenant(old, "ann"), await cluster.tenant(old, "bob")
@@ -174,10 +194,6 @@ async def test_the_guides_steps_upgrade_a_cluster_and_fail_no_call(tmp_path: Pat
 
                 guide.step("Upgrade all clients")
             await today.make_calls()
-        assert released["package"].startswith(str(old))
-        assert not today["package"].startswith(str(old))
-        assert (released["failures"], today["failures"]) == ([], [])
-        assert min(released["calls"], today["calls"]) > CALLS_MIN
         assert await cluster.program(None, "notify", "second") == "first"  # The stored job has no digest yet.
         assert await cluster.program(None, "notify", "third") == "JobChanged"
         assert await cluster.program(None, *edited) == "first"

@@ -29,7 +29,9 @@ agi.core.dht.integrations.fsspec:
     open: (path, mode='rb', block_size=None, cache_options=None, compression=None, **options)
     protocol: value
     rmdir: (path)
+    start_transaction: ()
     to_dict: (*, include_password=True)
+    transaction: value
 agi.core.dht.integrations.joblib:
   DHTStoreBackend:
     clear_location: (location)

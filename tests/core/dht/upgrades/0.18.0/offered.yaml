@@ -31,7 +31,8 @@ answers:
     exit code: 0
     fields:
       key: text
-      replicas: [{ballot: text, bytes: number, expires_at: 'null', node_id: text, state: text, version: number, version_text: text}]
+      replicas: [{ballot: text, bytes: number, expires_at: 'null', node_id: text, state: text, value_bytes: number, version: number,
+          version_text: text}]
       token: number
       token_text: text
   lock nightly --json -- true:
@@ -141,7 +142,8 @@ answers:
               rounds: number}, reclaimed: number, retired: number, slowing_writers: boolean, stopped_by: [], tombstones: number},
           repair: {checked: boolean, damaged: [], last_round_s: number, not_compared: [], pending_keys: number, progress: 'null',
             rebuild: 'null', unknown_ranges: number}, sealed: {}, security: {authority_until: number, certificate_until: number,
-            exposed: boolean, plaintext_connections: number, tls: text}, serves: boolean, storage: text, waiting_for: text}]
+            exposed: boolean, plaintext_connections: number, tls: text}, serves: boolean, storage: text, violations: {},
+          waiting_for: text}]
       ready: boolean
       unchecked: []
   top --once --json:
@@ -167,6 +169,7 @@ answers:
       reads_s: number
       replicas: number
       unanswered: []
+      violating: []
       whole: boolean
       without_quorum: number
       write_keys_s: number
@@ -210,7 +213,7 @@ commands:
   agi-dht cas: (key, expected=None, value=None, *, absent=False, file=None, ttl=None, keep_ttl=False, connect='localhost:7000',
     identity=None, timeout=None, json=False)
   agi-dht certs: ()
-  agi-dht certs copy: (*hosts, rsh='ssh', home=None, json=False)
+  agi-dht certs copy: (*hosts, rsh='ssh', home=None, replace=False, json=False)
   agi-dht certs node: (node_id, *, host=(), days=365, certs='certs', cluster='dht', overwrite=False, json=False)
   agi-dht certs password: (name, *, role, days=365, after=None, certs='certs', cluster='dht', json=False)
   agi-dht certs rotate: (*, drop_old=False, certs=None, cluster='dht', json=False)
@@ -245,9 +248,9 @@ commands:
   agi-dht plan: (*, weight=1.0, rack='', zone='', connect='localhost:7000', identity=None, json=False)
   agi-dht put: (key, value=None, *, file=None, ttl=None, keep_ttl=False, if_version=None, if_absent=False, fence=None, connect='localhost:7000',
     identity=None, timeout=None, consistency=None, json=False)
-  agi-dht queue: (name=None, *, add=None, encoding=None, wait=False, jobs=False, state=None, job=None, cancel=(), retry=(),
-    pause=False, resume=False, dead=False, retry_dead=False, drop_dead=False, repair=False, delete=False, connect='localhost:7000',
-    identity=None, timeout=None, json=False)
+  agi-dht queue: (name=None, *, add=None, encoding=None, wait=False, jobs=False, state=None, job=None, cancel=(), resolve=(),
+    result=None, retry=(), pause=False, resume=False, dead=False, retry_dead=False, drop_dead=False, repair=False, delete=False,
+    connect='localhost:7000', identity=None, timeout=None, json=False)
   agi-dht record: (key, *, connect='localhost:7000', identity=None, timeout=None, consistency=None, json=False)
   agi-dht remove: (node, *more, host=False, force=False, lose_data=False, dry_run=False, wait=None, timeout=None, connect='localhost:7000',
     identity=None, json=False)
@@ -284,7 +287,7 @@ commands:
     index=None, certs=None, insecure=False, storage=None, path=None, redis_socket=None, set=(), replace=None, leave=False,
     leave_timeout=None, stop_with_stdin=False)
 environment: [AGI_DHT_CONNECT, AGI_DHT_DAEMONIZED, AGI_DHT_HOME, AGI_DHT_IDENTITY, AGI_DHT_IDENTITY_OUTSIDE, AGI_DHT_INSECURE,
-  AGI_DHT_JOB, AGI_DHT_LAUNCH_TIMEOUT, AGI_DHT_LOCK_NAME, AGI_DHT_LOCK_TOKEN, AGI_DHT_NODES_ON_HOST, AGI_DHT_OPEN_NODES,
+  AGI_DHT_IN_IMAGE, AGI_DHT_JOB, AGI_DHT_LAUNCH_TIMEOUT, AGI_DHT_LOCK_NAME, AGI_DHT_LOCK_TOKEN, AGI_DHT_NODES_ON_HOST, AGI_DHT_OPEN_NODES,
   AGI_DHT_ROCKSDB_LIBRARY, AGI_DHT_TIMEOUT, AGI_DHT_TRANSPORT, DHT_AUDIT_KEEP_MB, DHT_AUDIT_LEVEL, DHT_AUDIT_PATH, DHT_CLUSTER_BOOTSTRAP_NODES,
   DHT_CLUSTER_EXPECTED_NODES, DHT_CLUSTER_FORCE_START_WITHOUT, DHT_CLUSTER_NAME, DHT_CLUSTER_REPLACES, DHT_CLUSTER_STAY_OUT,
   DHT_EXPIRY_FINISHED_QUEUE_MS, DHT_EXPIRY_PARTS_INTERVAL_MS, DHT_EXPIRY_SWEEP_INTERVAL_MS, DHT_EXPIRY_SWEEP_STEP, DHT_HEALTH_AWARENESS_MAX,
@@ -301,10 +304,10 @@ environment: [AGI_DHT_CONNECT, AGI_DHT_DAEMONIZED, AGI_DHT_HOME, AGI_DHT_IDENTIT
   DHT_REPAIR_SCRUB_BYTES_PER_S, DHT_REPLICATION_FACTOR, DHT_REPLICATION_READ_CONSISTENCY, DHT_REPLICATION_WRITE_CONSISTENCY,
   DHT_REQUESTS_DEDUP_ENTRIES, DHT_REQUESTS_HEDGE_BUDGET, DHT_REQUESTS_HEDGE_PERCENTILE, DHT_REQUESTS_PENDING_BYTES_MAX_MB,
   DHT_REQUESTS_QUEUE_MS, DHT_RING_HASH_ALGORITHM, DHT_RING_VIRTUAL_NODES, DHT_SEARCH_MEMORY_MAX_MB, DHT_SECURITY_ADMIT_OWNER,
-  DHT_SECURITY_CERTS, DHT_SECURITY_MODE, DHT_SHARED_PREFIXES, DHT_SHARED_READERS, DHT_SHARED_SIZE_MB, DHT_STORAGE_BACKEND,
-  DHT_STORAGE_CACHE_SIZE_MB, DHT_STORAGE_KEY_FILE, DHT_STORAGE_LOCK_WAIT_MS, DHT_STORAGE_MEMORY_MAX_MB, DHT_STORAGE_PATH,
-  DHT_STORAGE_REDIS_URL, DHT_STORAGE_SNAPSHOTS_EXPECTED, DHT_STORAGE_WAL_SYNC, DHT_STORAGE_WAL_SYNC_INTERVAL_MS, DHT_VERSIONS_MAX_CLOCK_SKEW_MS,
-  _AGI_DHT_COMPLETE]
+  DHT_SECURITY_CERTS, DHT_SECURITY_MODE, DHT_SECURITY_NAMES, DHT_SHARED_PREFIXES, DHT_SHARED_READERS, DHT_SHARED_SIZE_MB,
+  DHT_STORAGE_BACKEND, DHT_STORAGE_CACHE_SIZE_MB, DHT_STORAGE_KEY_FILE, DHT_STORAGE_LOCK_WAIT_MS, DHT_STORAGE_MEMORY_MAX_MB,
+  DHT_STORAGE_PATH, DHT_STORAGE_REDIS_URL, DHT_STORAGE_SNAPSHOTS_EXPECTED, DHT_STORAGE_WAL_SYNC, DHT_STORAGE_WAL_SYNC_INTERVAL_MS,
+  DHT_VERSIONS_MAX_CLOCK_SKEW_MS, _AGI_DHT_COMPLETE]
 errors:
   AccessDenied: {code: 100, exit code: 32, retryable: false}
   AlreadyExists: {code: 48, exit code: 1, retryable: false}
@@ -331,6 +334,7 @@ errors:
   InvalidTTL: {code: 13, exit code: 10, retryable: false}
   InvalidValue: {code: 12, exit code: 10, retryable: false}
   JobCancelled: {code: 102, exit code: 1, retryable: false}
+  JobChanged: {code: 103, exit code: 1, retryable: false}
   JobFailed: {code: 101, exit code: 1, retryable: false}
   JobLost: {code: 49, exit code: 1, retryable: false}
   KeyFileUnusable: {code: 66, exit code: 31, retryable: false}
@@ -413,7 +417,7 @@ grpc:
     agi.core.dht.v1.BatchPutResponse:
       Result: {error: '2: agi.core.dht.v1.ErrorDetail', version: '1: uint64'}
       results: '1: repeated agi.core.dht.v1.BatchPutResponse.Result'
-    agi.core.dht.v1.CancelJobRequest: {id: '2: string', queue: '1: string'}
+    agi.core.dht.v1.CancelJobRequest: {id: '2: string', key: '3: string', queue: '1: string'}
     agi.core.dht.v1.CancelJobResponse: {cancelled: '2: bool', found: '1: bool'}
     agi.core.dht.v1.CollectionRequest:
       collection: '1: string'
@@ -593,6 +597,13 @@ grpc:
     agi.core.dht.v1.ReleaseLockRequest: {holder: '2: string', lock: '1: string'}
     agi.core.dht.v1.ReleaseLockResponse: {was_held: '1: bool'}
     agi.core.dht.v1.RenewLockRequest: {holder: '2: string', lock: '1: string'}
+    agi.core.dht.v1.ResolveJobRequest:
+      id: '2: string'
+      key: '3: string'
+      queue: '1: string'
+      result: '4: bytes'
+      result_encoding: '5: string'
+    agi.core.dht.v1.ResolveJobResponse: {found: '1: bool', resolved: '2: bool'}
     agi.core.dht.v1.ScanRequest:
       consistency: '6: agi.core.dht.v1.Consistency'
       cursor: '7: bytes'
@@ -649,6 +660,7 @@ grpc:
       body: '2: bytes'
       delay_ms: '4: uint64'
       idempotency_key: '20: string'
+      if_changed: '7: string'
       key: '5: string'
       priority: '3: string'
       queue: '1: string'
@@ -797,6 +809,7 @@ grpc:
       PutStream: stream PutStreamRequest -> PutResponse
       ReleaseLock: ReleaseLockRequest -> ReleaseLockResponse
       RenewLock: RenewLockRequest -> LockLease
+      ResolveJob: ResolveJobRequest -> ResolveJobResponse
       Scan: ScanRequest -> ScanResponse
       Search: SearchRequest -> SearchResponse
       Status: StatusRequest -> StatusResponse
@@ -862,7 +875,6 @@ metrics:
   dht_event_loop_lag_seconds: {labels: [], type: histogram}
   dht_expired_shrunk: {labels: [], type: counter}
   dht_exposed: {labels: [], type: gauge}
-  dht_failures: {labels: [error], type: counter}
   dht_failures_tolerated: {labels: [], type: gauge}
   dht_false_deaths: {labels: [], type: counter}
   dht_frames_received: {labels: [], type: counter}
@@ -874,14 +886,12 @@ metrics:
   dht_hint_bytes: {labels: [], type: gauge}
   dht_hint_oldest_age_seconds: {labels: [], type: gauge}
   dht_hint_replay_bytes: {labels: [], type: counter}
-  dht_hints: {labels: [], type: gauge}
   dht_hints_dropped: {labels: [reason], type: counter}
   dht_hints_pending: {labels: [], type: gauge}
   dht_hints_replayed: {labels: [], type: counter}
   dht_hints_stored: {labels: [], type: counter}
   dht_invariant_violations: {labels: [], type: counter}
   dht_joining: {labels: [], type: gauge}
-  dht_keys: {labels: [exact], type: gauge}
   dht_links: {labels: [], type: gauge}
   dht_links_refused: {labels: [], type: counter}
   dht_links_used_ratio: {labels: [], type: gauge}
@@ -891,12 +901,9 @@ metrics:
   dht_migration_bytes: {labels: [], type: counter}
   dht_migration_keys: {labels: [], type: counter}
   dht_node_info: {labels: [node_id, protocol, storage], type: gauge}
-  dht_operation_duration_seconds: {labels: [operation], type: histogram}
   dht_operation_failures: {labels: [operation], type: counter}
-  dht_operations: {labels: [operation], type: counter}
   dht_orphaned_parts_deleted: {labels: [], type: counter}
   dht_overloaded: {labels: [], type: counter}
-  dht_peer_connected: {labels: [peer], type: gauge}
   dht_peers: {labels: [state], type: gauge}
   dht_peers_not_compared: {labels: [], type: gauge}
   dht_pending_bytes: {labels: [], type: gauge}
@@ -960,7 +967,6 @@ metrics:
   dht_store_block_cache_bytes: {labels: [], type: gauge}
   dht_store_bytes: {labels: [], type: gauge}
   dht_store_cached_records: {labels: [], type: gauge}
-  dht_store_engine: {labels: [name], type: gauge}
   dht_store_live_bytes: {labels: [], type: gauge}
   dht_store_memtable_bytes: {labels: [], type: gauge}
   dht_store_pending_compaction_bytes: {labels: [], type: gauge}
@@ -1004,6 +1010,12 @@ python:
       decode: (data)
       encode: (value)
       made by: ()
+    AwaitedJob:
+      id: value
+      key: value
+      made by: (queue, id, key, state)
+      queue: value
+      state: value
     BatchError:
       code: value
       exit_code: value
@@ -1140,6 +1152,7 @@ python:
       config: value
       connect: async (addresses=None, *, timeout=None, bootstrap_nodes=None)
       copy: (prefix)
+      count_keys: async (prefix='', *, start=None, end=None, consistency=None, timeout=None)
       delete: async (key, consistency=None, *, timeout=None, if_version=None, fence=None)
       delete_many: async (keys, *, consistency=None, timeout=None)
       delete_prefix: async (prefix, *, timeout=None)
@@ -1346,10 +1359,14 @@ python:
       fail: async (error='', *, delay=0.0, retry=True)
       id: value
       key: value
-      postpone: async (delay)
+      postpone: async (delay=0.0, *, after=None, any_outcome=False)
       report: async (progress)
       tries: value
     JobCancelled:
+      code: value
+      is a: [DHTError, Exception, BaseException]
+      made by: (message='', *, needed=0, answered=0)
+    JobChanged:
       code: value
       is a: [DHTError, Exception, BaseException]
       made by: (message='', *, needed=0, answered=0)
@@ -1358,12 +1375,14 @@ python:
       is a: [DHTError, Exception, BaseException]
       made by: (message='', *, needed=0, answered=0)
     JobHandle:
-      cancel: async ()
+      cancel: async (*, dependencies=False)
       id: value
-      made by: (access, job_id, mark=None)
+      made by: (access, job_id, mark=None, options=None, digest=b'')
+      resolve: async (result=None)
       result: async (timeout=None)
       retry: async ()
       status: async ()
+      waits_for: async (limit=100)
     JobLost:
       code: value
       is a: [DHTError, Exception, BaseException]
@@ -1522,6 +1541,7 @@ python:
       searches: value
       serves: value
       version: value
+      violations: value
       waiting_for: value
       without_quorum: value
     NodeStatus:
@@ -1551,6 +1571,7 @@ python:
       security: value
       serves: value
       storage: value
+      violations: value
       waiting_for: value
     NotACounter:
       code: value
@@ -1639,7 +1660,7 @@ python:
       dead: ()
       delete: async ()
       drop_dead: async ()
-      handle: (job_id)
+      handle: (job_id='', *, key='')
       is_paused: async ()
       jobs: (state=None)
       join: async (*, timeout=None, progress=None)
@@ -1647,6 +1668,7 @@ python:
       map: (bodies, *, buffersize=1024, priority='normal', result_ttl=86400.0, timeout=None)
       name: value
       pause: async ()
+      prune: async (keep)
       repair: async ()
       resume: async ()
       retry_dead: async ()
@@ -1655,10 +1677,10 @@ python:
       set_limits: async (*, running=None, per_second=None)
       status: async ()
       stop: ()
-      submit: async (body, *, priority='normal', delay=0.0, key='', retry=False, after=(), result_ttl=86400.0, timeout=None,
-        tx=None)
-      submit_many: async (bodies, *, priority='normal', delay=0.0, keys=None, retry=False, after=(), result_ttl=None, timeout=None,
-        tx=None)
+      submit: async (body, *, priority='normal', delay=0.0, key='', retry=False, if_changed='raise', after=(), any_outcome=False,
+        result_ttl=None, timeout=None, tx=None)
+      submit_many: async (bodies, *, priority='normal', delay=0.0, keys=None, retry=False, if_changed='raise', after=(),
+        any_outcome=False, result_ttl=None, timeout=None, tx=None)
       take: async (*, timeout=None)
       unschedule: async (name)
       work: async (function, *, concurrency=1, idle=None, time_limit=None, grace=8.0)
@@ -1829,6 +1851,7 @@ python:
       config: value
       connect: (addresses=None, *, timeout=None, bootstrap_nodes=None)
       copy: (prefix)
+      count_keys: (prefix='', *, start=None, end=None, consistency=None, timeout=None)
       delete: (key, consistency=None, *, timeout=None, if_version=None, fence=None)
       delete_many: (keys, *, consistency=None, timeout=None)
       delete_prefix: (prefix, *, timeout=None)
@@ -1892,16 +1915,18 @@ python:
       fail: (error='', *, delay=0.0, retry=True)
       id: value
       key: value
-      postpone: (delay)
+      postpone: (delay=0.0, *, after=None, any_outcome=False)
       report: (progress)
       tries: value
     SyncJobHandle:
-      cancel: ()
+      cancel: (*, dependencies=False)
       id: value
       made by: (handle, call, reopen=None, codecs=...)
+      resolve: (result=None)
       result: (timeout=None)
       retry: ()
       status: ()
+      waits_for: (limit=100)
     SyncLiveCopy:
       __enter__: ()
       __exit__: (*_)
@@ -1946,7 +1971,7 @@ python:
       dead: ()
       delete: ()
       drop_dead: ()
-      handle: (job_id)
+      handle: (job_id='', *, key='')
       is_paused: ()
       jobs: (state=None)
       join: (*, timeout=None, progress=None)
@@ -1954,6 +1979,7 @@ python:
       map: (bodies, *, buffersize=1024, priority='normal', result_ttl=86400.0, timeout=None)
       name: value
       pause: ()
+      prune: (keep)
       repair: ()
       resume: ()
       retry_dead: ()
@@ -1962,9 +1988,10 @@ python:
       set_limits: (*, running=None, per_second=None)
       status: ()
       stop: ()
-      submit: (body, *, priority='normal', delay=0.0, key='', retry=False, after=(), result_ttl=86400.0, timeout=None, tx=None)
-      submit_many: (bodies, *, priority='normal', delay=0.0, keys=None, retry=False, after=(), result_ttl=None, timeout=None,
-        tx=None)
+      submit: (body, *, priority='normal', delay=0.0, key='', retry=False, if_changed='raise', after=(), any_outcome=False,
+        result_ttl=None, timeout=None, tx=None)
+      submit_many: (bodies, *, priority='normal', delay=0.0, keys=None, retry=False, if_changed='raise', after=(), any_outcome=False,
+        result_ttl=None, timeout=None, tx=None)
       take: (*, timeout=None)
       unschedule: (name)
       work: (function, *, concurrency=1, idle=None, time_limit=None, grace=8.0)
@@ -2093,6 +2120,7 @@ python:
       made by: (message='', *, needed=0, answered=0)
   agi.core.dht.client:
     Arrays: as agi.core.dht.Arrays
+    AwaitedJob: as agi.core.dht.AwaitedJob
     Cache: as agi.core.dht.Cache
     Codec: as agi.core.dht.Codec
     Collection: as agi.core.dht.Collection
@@ -2412,6 +2440,7 @@ python:
     InvalidTTL: as agi.core.dht.InvalidTTL
     InvalidValue: as agi.core.dht.InvalidValue
     JobCancelled: as agi.core.dht.JobCancelled
+    JobChanged: as agi.core.dht.JobChanged
     JobFailed: as agi.core.dht.JobFailed
     JobLost: as agi.core.dht.JobLost
     KeyFileUnusable: as agi.core.dht.KeyFileUnusable
@@ -3057,6 +3086,8 @@ python:
       must_sync: (records)
       name: value
       on_failed: (error)
+      on_reopened: ()
+      on_write: (batch)
       on_writes_lost: ()
       open: async ()
       pause: (seconds, done)
@@ -3087,6 +3118,7 @@ python:
     SimTransport:
       allows_other_user: (address)
       call_for: (handler, callback)
+      check_identity: async (timeout_s)
       connect: async (address, handler, timeout_s=3.0)
       crashed: value
       host: value
@@ -3241,6 +3273,7 @@ settings:
   dht.security.admit_owner: {default: true, takes: ['true', 'false']}
   dht.security.certs: {default: '', takes: []}
   dht.security.mode: {default: required, takes: [required, optional, 'off']}
+  dht.security.names: {default: [], takes: []}
   dht.shared.prefixes: {default: [], takes: []}
   dht.shared.readers: {default: owner, takes: [owner, group, all]}
   dht.shared.size_mb: {default: 64, takes: ['1', '1048576']}
