@@ -79,9 +79,10 @@ def test_the_page_of_limits_is_current() -> None:
 
 
 @pytest.mark.real_time
-@pytest.mark.skipif(sys.platform == "win32", reason="the pages describe commands that Windows refuses")
 @pytest.mark.parametrize("name", ["alerts", "commands"])
 def test_generated_pages_are_current(name: str) -> None:
+    if name == "commands" and sys.platform == "win32":
+        pytest.skip("the page describes commands that Windows refuses")
     command = [sys.executable, ROOT / f"scripts/{name}_page.py"]
     written = subprocess.run(command, capture_output=True, check=True, encoding="utf-8", timeout=HANG_S).stdout
     assert (ROOT / f"docs/reference/{name}.md").read_text(encoding="utf-8") == written, "run `make generate`"
