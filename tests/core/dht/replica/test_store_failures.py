@@ -16,7 +16,7 @@ import pytest
 from cluster import Cluster, KeptStore
 from contract.storage_harness import copy_store, inserts, many
 from replica.replica_support import OK, Bench, record
-from waiting import HANG_S, until
+from waiting import until
 
 from agi.core.dht.errors import DHTError, StorageCorrupt, StorageError
 from agi.core.dht.protocol.wire.messages import ReplicaRead
@@ -328,6 +328,6 @@ async def test_a_power_failure_leaves_all_or_none_of_a_transaction_with_a_large_
         for image in images:
             cluster.stores[0] = RocksStore(image, token_bytes("xxh3"))
             await cluster.up(0)
-            client = await cluster.client(timeout=HANG_S)
+            client = await cluster.client()
             assert await client.exists("a") == await client.exists("b")
             await cluster.down(0)
