@@ -15,7 +15,7 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from unittest import mock
 
@@ -209,6 +209,14 @@ def test_a_store_without_write_permission_opens_read_only(
             client.put("k:plain", b"2")
 
 
+def has_noticed(copy: Mapping[str, bytes]) -> bool:
+    try:
+        len(copy)
+    except FolderUnusable:
+        return True
+    return False
+
+
 @pytest.mark.parametrize("writer_was_open", [False, True])
 def test_only_a_reader_that_asked_for_a_snapshot_ignores_a_later_write(store: Path, writer_was_open: bool) -> None:
     with contextlib.ExitStack() as stack:
@@ -220,6 +228,7 @@ def test_only_a_reader_that_asked_for_a_snapshot_ignores_a_later_write(store: Pa
                     reader = stack.enter_context(SyncDHTClient.open(store))
                     notes = reader.collection("notes:")
                     watch = stack.enter_context(reader.watch("k:plain"))
+                    copy = stack.enter_context(reader.copy("k:plain"))
                     assert next(watch).value == reader.get("k:plain") == b"1"
                     break
                 except FolderUnusable:  # A node that has just started writes in the background.
@@ -227,6 +236,7 @@ def test_only_a_reader_that_asked_for_a_snapshot_ignores_a_later_write(store: Pa
                     assert attempts_left
 
         (writer or stack.enter_context(SyncDHTClient.open(store))).put("k:plain", b"2")
+        blocking_until(lambda: has_noticed(copy))
         with pytest.raises(FolderUnusable, match="open it again"):
             list(watch)
         for read in (

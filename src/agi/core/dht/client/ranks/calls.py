@@ -93,8 +93,11 @@ class RankCalls(CallGroup):
         try:
             async with asyncio.timeout(seconds):
                 value = await patiently(client, lambda s: client.get(key, consistency=Consistency.QUORUM, timeout=s))
+                if value is not None:
+                    return value
+                self._core.check_can_wait(f"the key {key[:64]!r} does not exist")
                 problem = "did not appear"
-                return await follower.next_value() if value is None else value
+                return await follower.next_value()
         except TimeoutError:
             raise TimedOut(f"the key {key[:64]!r} {problem} within {seconds:g} s") from None
         finally:
