@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import os
 import signal
 import socket
 import subprocess
 import sys
+import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -179,6 +181,39 @@ def test_clients_with_several_addresses_survive_the_loss_of_their_node(monkeypat
             assert sharded.get(f"k{turn}") == b"%d" % turn
             assert watched.incr("n") == turn + 1
         assert len({node.port for node in sharded.get_nodes()} - {ports[0]}) == 3
+
+
+def test_a_read_pauses_the_busy_writers_of_another_port_and_user(tmp_path: Path) -> None:
+    certs = tmp_path / "certs"
+    settings = {"redis.port": "0", "security.certs": str(certs)}
+    keys = [f"{kind}:{number}" for number in range(16) for kind in ("first", "second")]
+    is_done = threading.Event()
+    with (
+        LocalCluster(4, storage="memory", settings=settings, identity=certs / "admin.pem") as cluster,
+        contextlib.ExitStack() as stack,
+    ):
+
+        def client(node: int, role: str) -> redis.Redis:
+            pem = str(Certificates(certs).make(f"a-{role}", role))
+            tls = {"ssl_ca_certs": str(certs / "ca.crt"), "ssl_certfile": pem, "ssl_keyfile": pem}
+            options = {"ssl": True, "ssl_check_hostname": False, "socket_timeout": WAIT_S, "retry": PATIENT}
+            return stack.enter_context(redis.Redis(port=port_of(cluster, node), **options, **tls))
+
+        def write(first: str, second: str) -> None:
+            for count in itertools.takewhile(lambda _: not is_done.is_set(), itertools.count(1)):
+                writer.set(first, count)
+                writer.set(second, count)
+
+        reader = client(0, "reader")
+        writer = client(1, "writer")
+        writing = stack.enter_context(ThreadPoolExecutor(len(keys))).map(write, keys[::2], keys[1::2])
+        stack.callback(is_done.set)
+        blocking_until(lambda: all(map(reader.get, keys)))
+        for _ in range(10):
+            counts = [int(value) for value in reader.mget(keys)]
+            assert {first - second for first, second in zip(counts[::2], counts[1::2], strict=True)} <= {0, 1}
+        is_done.set()
+        list(writing)
 
 
 def test_certificates_and_passwords_grant_users_their_permissions(tmp_path: Path) -> None:

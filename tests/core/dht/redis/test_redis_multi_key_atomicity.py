@@ -13,6 +13,7 @@ import pytest
 from cluster import Cluster
 from redis_callers import Caller
 
+from agi.core.dht.client.extension import core_of
 from agi.core.dht.coordinator.transactions import IntentResolver
 from agi.core.dht.redis.commands import batched
 from agi.core.dht.redis.commands.batched import ATOMIC_DELETE_BYTES_MAX
@@ -46,13 +47,13 @@ CASES = {
 
 
 @pytest.mark.parametrize("read", CASES)
-@pytest.mark.parametrize(("nodes", "busy_max", "exact_checks"), [(3, 128, 8), (5, 128, 1), (5, 1, 1)])
+@pytest.mark.parametrize(("nodes", "busy_max", "checks"), [(3, 128, 8), (5, 128, 1), (5, 1, 1)])
 async def test_readers_see_no_half_of_a_write(
-    monkeypatch: pytest.MonkeyPatch, nodes: int, busy_max: int, exact_checks: int, read: str
+    monkeypatch: pytest.MonkeyPatch, nodes: int, busy_max: int, checks: int, read: str
 ) -> None:
     monkeypatch.setattr(snapshots, "KEYS_MAX", busy_max)
-    monkeypatch.setattr(snapshots, "EXACT_CHECKS", exact_checks)
-    monkeypatch.setattr(snapshots, "WIDE_EXACT_CHECKS", exact_checks)
+    monkeypatch.setattr(snapshots, "CHECKS", checks)
+    monkeypatch.setattr(snapshots, "WIDE_CHECKS", checks)
     writes, holds = CASES[read]
     rng = random.Random(nodes)
     async with Cluster(nodes) as cluster:
@@ -124,19 +125,69 @@ async def test_a_read_of_busy_keys_locks_at_most_a_few_registers(
         monkeypatch.setattr(snapshots, "_read_versions", in_transaction)
         (reply,) = await ask.together(" ".join(["MGET", *register_keys, *plain_keys, *quiet_keys]))
 
-        if registers > snapshots.KEYS_MAX:
+        if registers > snapshots.KEYS_MAX or plain > 1 or (plain and registers):
             assert str(reply).startswith("LOADING timed out, because these keys keep changing")
         else:
             assert len(set(reply[:registers])) <= 1
             assert all(map(bytes.isdigit, reply))
         may_be_locked = {key for call in in_transaction.call_args_list for key in call.kwargs["keys"]}
-        assert may_be_locked == set(register_keys if registers == 2 else ())
+        assert may_be_locked == set(register_keys if registers == 2 and not plain else ())
+
+
+async def port_of(cluster: Cluster, number: int) -> Caller:
+    """Returns a client of a new port, which gets the notices that its node receives."""
+    node = cluster.node(number)
+    ask = Caller(await cluster.client(host=f"h{number}"), node.node_id)
+    node.on_pubsub = ask.session.port.starved_reads.take_notice
+    await ask.session.store()
+    return ask
+
+
+@pytest.mark.parametrize("nodes", [4, 5])
+@pytest.mark.parametrize("second", ["SET count{} {}", "INCRBY count{} 1"])
+@pytest.mark.parametrize(
+    ("through", "writers", "quiet"),
+    [("own", 8, 0), ("other", 8, 0), ("other", 8, 200), ("native", 1, 20), ("native", 8, 0)],
+)
+async def test_a_read_shows_no_write_without_an_earlier_one(
+    nodes: int, second: str, through: str, writers: int, quiet: int
+) -> None:
+    """Each writer stores a reading and then counts it, so the count is never ahead, and at most one behind."""
+    rng = random.Random(nodes)
+    keys = [f"{kind}{number}" for number in range(writers) for kind in ("count", "reading")]
+    command = " ".join(["MGET", *keys, *(f"quiet{number}" for number in range(quiet))])
+    async with Cluster(nodes) as cluster:
+        ask = await port_of(cluster, 0)
+        port = ask if through == "own" else await port_of(cluster, 1)
+        if through == "native":  # No notice reaches it.
+            cluster.node(1).on_pubsub = None
+        cluster.network.policy = lambda *_: [rng.choice((0.0002, 0.0002, 0.002))]
+        is_reading = True
+
+        async def write(number: int) -> None:
+            writer = Caller.beside(port)
+            for count in itertools.takewhile(lambda _: is_reading, itertools.count(1)):
+                await writer(f"SET reading{number} {count}")
+                await writer(second.format(number, count))
+
+        writing = asyncio.gather(*map(write, range(writers)))
+        may_be_refused = through == "native" and writers > 1
+        with patch.object(snapshots, "STEP_S", 0.2 if may_be_refused else STEP_S):
+            replies = [(await ask.together(command))[0] for _ in range(8)]
+        is_reading = False
+        await writing
+
+        for reply in replies:
+            if may_be_refused and str(reply).startswith("LOADING timed out, because these keys keep changing"):
+                continue
+            numbers = [int(value or 0) for value in reply[: len(keys)]]
+            assert {reading - count for count, reading in zip(numbers[::2], numbers[1::2], strict=True)} <= {0, 1}
+        readings = await snapshots._Collect.read(core_of(ask.client), keys[1::2], 1)
+        assert not readings.registers(), "their writes would be slower from now on"
 
 
 @pytest.mark.parametrize("is_pipeline", [False, True])
-async def test_a_ports_own_writes_pause_for_a_read_that_they_starve(
-    monkeypatch: pytest.MonkeyPatch, is_pipeline: bool
-) -> None:
+async def test_writes_pause_for_a_read_that_they_starve(monkeypatch: pytest.MonkeyPatch, is_pipeline: bool) -> None:
     monkeypatch.setattr(snapshots, "KEYS_MAX", 2)
     monkeypatch.setattr(snapshots, "STEP_S", starved_reads.PAUSE_S / 2)
     keys = [f"k{number}" for number in range(6)]
@@ -157,6 +208,50 @@ async def test_a_ports_own_writes_pause_for_a_read_that_they_starve(
         assert await ask(" ".join(["MGET", *keys])) == [b"4"] * len(keys)
         await asyncio.gather(*writes)
         assert await ask("GET k0") == b"%d" % (1 + len(writes))
+
+
+@pytest.mark.parametrize("is_end_lost", [False, True])
+async def test_a_pause_at_another_port_ends_with_its_read_or_soon_after(is_end_lost: bool) -> None:
+    now = asyncio.get_running_loop().time
+    async with Cluster(3) as cluster:
+        ask, other = [await port_of(cluster, number) for number in range(2)]
+        async with ask.session.port.starved_reads.pause_writes(["a", "b"]):
+            await asyncio.sleep(0.01)
+            began = now()
+            write = asyncio.create_task(other("SET a v"))
+            await other("SET unrelated v")
+            await asyncio.sleep(0.05)
+            assert not write.done()
+            if is_end_lost:
+                cluster.node(1).on_pubsub = None
+        await write
+        assert now() - began == pytest.approx(starved_reads.PAUSE_S if is_end_lost else 0.05, abs=0.03)
+
+
+@pytest.mark.parametrize("is_own", [False, True])
+@pytest.mark.parametrize("write", ["MSET {}", "MULTI|MSET {}|EXEC"])
+async def test_a_read_of_a_small_part_of_a_bulk_load_does_not_wait_for_the_rest(
+    monkeypatch: pytest.MonkeyPatch, write: str, is_own: bool
+) -> None:
+    keys = [f"k{number}" for number in range(1000)]
+    now = asyncio.get_running_loop().time
+    complete = Attempt._complete
+
+    async def complete_slowly(attempt: Attempt, intent_keys: list[bytes]) -> None:
+        await asyncio.sleep(2 * STEP_S)
+        await complete(attempt, intent_keys)
+
+    monkeypatch.setattr(Attempt, "_complete", complete_slowly)
+    async with Cluster(3) as cluster:
+        ask = Caller(await cluster.client())
+        monkeypatch.setattr(Session, "store", AsyncMock(return_value=await ask.session.store()))
+        monkeypatch.setattr(batched, "ONE_ROUND_KEYS", snapshots.KEYS_MAX)
+        loader = ask if is_own else Caller.beside(ask)
+        for step in write.format(" ".join(f"{key} v" for key in keys)).split("|"):
+            await loader(step)
+        began = now()
+        assert await ask(" ".join(["MGET", *keys[-200:]])) == [b"v"] * 200
+        assert now() - began < STEP_S
 
 
 @pytest.mark.parametrize("command", ["MGET", "EXISTS", "SUNION", "MSET"])

@@ -25,8 +25,8 @@ async def run(session: Session, title: str, request: list[bytes]) -> Any:
     name = session.name_of(request[1])
     keys = await session.store()
     words = request[2:]
-    if keys.starved_reads and command.writes:
-        await keys.starved_reads.let_finish([name])
+    if session.port.starved_reads and command.writes:
+        await session.port.starved_reads.let_finish([name])
     fast_path = FAST_PATHS.get(title)
     if fast_path is not None:
         reply = await fast_path(keys, name, words)

@@ -1,14 +1,13 @@
-"""Reads several keys without seeing half of a transaction, and without the cost of one.
+"""Reads several keys as they were at one instant, without the cost of a transaction.
 
 One request suffices if its result is a snapshot (X18). Otherwise this is a double collect: keys that have the same
-version in two reads had it at every instant in between. The first of them may be that of an earlier command (X26).
+version in two reads had it at every instant in between. The first of them may be that of an earlier command (X26). A
+few busy keys are read by themselves between two collects, so that only the others must stay unchanged for long.
 
-If keys keep changing, the read settles for a snapshot of its registers. No transaction has written the other keys,
-because it would have made them registers. Locking them would do the same, and slow down all of their later writes.
-
-A few busy registers are read together between two collects. That may lock them for a round, but is the only way to read
-two hot counters at one instant. More are never locked, because their writers could time out meanwhile. Instead, this
-port's own writes of them pause briefly (redis/engine/starved_reads.py), and the read is refused if that does not help.
+If those are registers, they may be locked for a round. Plain keys are never locked, because that would make them
+registers and slow down all of their later writes. Nor are many registers, because their writers could time out
+meanwhile. Instead, the ports' writes pause briefly (redis/engine/starved_reads.py), and the read is refused if other
+writers leave no gap.
 """
 
 from __future__ import annotations
@@ -24,21 +23,27 @@ from agi.core.dht.protocol.formats.record import ABSENT_FLAGS, FLAGS, HEADER, RE
 from agi.core.dht.protocol.registers.transaction_terms import KEYS_MAX, ReadValue
 from agi.core.dht.redis.engine.executor import STEP_S, Executor
 from agi.core.dht.redis.engine.session import Session
+from agi.core.dht.redis.engine.starved_reads import PAUSE_S, StarvedReads
+from agi.core.dht.redis.engine.wide_writes import OWN_WAIT_S
 from agi.core.dht.redis.resp.replies import error_of
-from agi.core.dht.runtime.backoff import Backoff
 from agi.core.dht.transactions import known_versions
 
-EXACT_CHECKS = 8
-WIDE_EXACT_CHECKS = 2
-"""How often a read tries for a snapshot of all of its keys, if it has at most KEYS_MAX and if it has more."""
-RETRY_MIN_S = 0.001
-RETRY_MAX_S = 0.05
-"""The pauses between the later checks, which would otherwise compete with the writers."""
+CHECKS = 8
+WIDE_CHECKS = 2
+"""How often a read checks its keys before it delays any writer, if it has at most KEYS_MAX keys and if it has more."""
+PAUSED_CHECKS = 8
+"""How often it checks them during one pause. The first checks still meet the writes that were in flight."""
+REST_FACTOR = 2
+"""After a pause that did not help, the writers run for this many times as long."""
+HOT_SHARE_MAX = 0.25
+HOT_CHECKS = 3
+"""The hot keys get this many checks of their own, if they are so few that their collects are quicker."""
 READ_MIN_S = 0.25
 """The shortest timeout of a read, however long its command has waited."""
 _UNKNOWN = -1
 _TOO_BUSY = error_of(
-    f"LOADING timed out, because these keys keep changing; read at most {KEYS_MAX} such keys in one command"
+    "LOADING timed out, because these keys keep changing; read fewer at a time, or with GETs if they need not be from "
+    "one instant"
 )
 
 Version: TypeAlias = int | bytes | None
@@ -79,23 +84,26 @@ class _Collect(NamedTuple):
 
 
 async def read_snapshot(session: Session, names: Collection[str]) -> Values:
-    """Returns the stored values of distinct keys. Those of the registers were all current at one instant of the call,
-    and so were the others unless they kept changing. Raises RedisError, DHTError."""
+    """Returns the stored values of distinct keys. They were all current at one instant of the call. Raises
+    RedisError, DHTError."""
     store = await session.store()
-    await store.wide_writes.wait_for_own(names, session.id)
+    writes = store.wide_writes
+    await writes.wait_for_own(writes.ahead_of_read(names), session.id)
     core = core_of(store.client)
     now = asyncio.get_running_loop().time
     began = now()
-    await store.wide_writes.wait_for_earlier(names, STEP_S)
+    await writes.wait_for_all(writes.ahead_of_read(names), STEP_S)
     left_s = max(STEP_S, core.timeout_s) - (now() - began)
     read_s = max(READ_MIN_S, min(core.timeout_s, left_s))
+    if polled := writes.earlier(names):  # The nodes are busy with the other intents of those writes.
+        read_s = OWN_WAIT_S if writes.own(polled, session.id) else max(READ_MIN_S, left_s)
 
     earlier = [store.last_read.get(name, _UNKNOWN) for name in names] if store.last_read else []
     first = await _Collect.read(core, names, read_s)
     if first.is_snapshot or first.versions() == earlier:
         return first.values()
     _remember(store, first)
-    return await _RepeatedRead(store, first, read_s, began + STEP_S).run()
+    return await _RepeatedRead(store, first, read_s, began + STEP_S).run(session.port.starved_reads)
 
 
 class _RepeatedRead:
@@ -108,54 +116,82 @@ class _RepeatedRead:
         self._before = first
         self._read_s = read_s
         self._until = until
-        self._exact_checks_left = EXACT_CHECKS if len(first.names) <= KEYS_MAX else WIDE_EXACT_CHECKS
-        self._busy: set[str] = set()
-        """The keys that have changed. After the exact checks, only the registers among them."""
-        self._pause: asyncio.Future[None] | None = None
+        self._now = asyncio.get_running_loop().time
+        self._changed = set(first.names)
+        """The keys that changed during the last check."""
+        self._hot: set[str] = set()
+        """Those of them that also changed during the check before."""
+        self._busy_registers: set[str] = set()
+        """The registers that have changed since the last pause began."""
 
-    async def run(self) -> Values:
-        backoff = Backoff(RETRY_MIN_S, RETRY_MAX_S, self._core.rng)
-        try:
-            while (values := await self._check()) is None:
-                if self._exact_checks_left < 0 and self._left_s <= 0:
+    async def run(self, starved_reads: StarvedReads) -> Values:
+        values = await self._check_repeatedly(CHECKS if len(self._names) <= KEYS_MAX else WIDE_CHECKS, may_lock=False)
+        while values is None:
+            rest_s = 0.0
+            if self._are_few_registers_busy:
+                values = await self._check(may_lock=True)
+            else:
+                began = self._now()
+                self._busy_registers.clear()
+                async with starved_reads.pause_writes(self._names):
+                    values = await self._check_repeatedly(PAUSED_CHECKS, may_lock=True)
+                rest_s = REST_FACTOR * min(PAUSE_S, self._now() - began)
+            if values is None:
+                if self._left_s <= rest_s:
                     raise _TOO_BUSY
-                if self._exact_checks_left <= 0 and len(self._busy) > KEYS_MAX:
-                    self._busy.clear()
-                    self._pause = self._pause or self._store.starved_reads.add(self._names)
-                    await asyncio.sleep(backoff.next_s())
-            return values
-        finally:
-            if self._pause is not None:
-                self._pause.cancel()
+                await asyncio.sleep(rest_s)
+        return values
 
     @property
     def _left_s(self) -> float:
-        return self._until - asyncio.get_running_loop().time()
+        return self._until - self._now()
 
-    async def _check(self) -> Values | None:
+    @property
+    def _are_few_registers_busy(self) -> bool:
+        return self._changed <= self._busy_registers and len(self._busy_registers) <= KEYS_MAX
+
+    async def _check_repeatedly(self, times: int, *, may_lock: bool) -> Values | None:
+        for _ in range(times):
+            values = await self._check(may_lock=may_lock)
+            if values is not None or self._left_s <= 0:
+                return values
+        return None
+
+    async def _check(self, *, may_lock: bool) -> Values | None:
         """Collects the keys once more. Returns their values, or None if too many have changed."""
-        between = await self._read_busy_keys()
+        if may_lock and self._are_few_registers_busy and len(self._busy_registers) > 1:
+            between = await self._read_busy_registers()
+        else:
+            between = await self._read_hot_keys()
         after = await _Collect.read(self._core, self._names, self._read_s)
         if after.is_snapshot:
             return after.values()
         before, self._before = self._before, after
-        changed = after.changed_since(before) - between.keys()
-        self._busy |= changed
-        self._exact_checks_left -= 1
-        if self._exact_checks_left <= 0:
-            registers = after.registers()
-            changed &= registers
-            self._busy &= registers
-        return None if changed else before.values() | between
+        changed = after.changed_since(before)
+        if changed <= between.keys():
+            return before.values() | between
+        self._hot = changed & self._changed
+        self._changed = changed
+        self._busy_registers |= changed & after.registers()
+        return None
 
-    async def _read_busy_keys(self) -> Values:
-        """Reads the busy keys at one instant, or none if that could lock keys that must not be locked."""
-        keys = sorted(self._busy)
-        if len(keys) == 1:
-            return (await _Collect.read(self._core, keys, self._read_s)).values()
-        is_pausing = self._pause is not None and not self._pause.done()
-        if not keys or self._exact_checks_left > 0 or is_pausing:
+    async def _read_hot_keys(self) -> Values:
+        """Reads the hot keys at one instant, or none if they are many or keep changing."""
+        keys = sorted(self._changed if len(self._changed) == 1 else self._hot)
+        if not 0 < len(keys) <= max(1, HOT_SHARE_MAX * len(self._names)):
             return {}
+        before = await _Collect.read(self._core, keys, self._read_s)
+        if before.is_snapshot:
+            return before.values()
+        for _ in range(HOT_CHECKS):
+            after = await _Collect.read(self._core, keys, self._read_s)
+            if after.is_snapshot or not after.changed_since(before):
+                return after.values()
+            before = after
+        return {}
+
+    async def _read_busy_registers(self) -> Values:
+        keys = sorted(self._busy_registers)
         seconds = max(self._read_s, self._left_s)
         found = await self._store.client.transact(partial(_read_versions, keys=keys), timeout=seconds)
         return {name: each.value for name, each in zip(keys, found, strict=True)}
