@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from typing import Any
 from unittest import mock
 
@@ -83,6 +84,37 @@ async def test_a_paused_queue_gives_a_grpc_worker_no_new_job(monkeypatch: pytest
         await asyncio.sleep(0.1)
         await queue.resume()
         assert (await waiting).body == b"2"
+
+
+@pytest.mark.real_time
+@pytest.mark.parametrize("limits", [{"running": 5}, {"per_second": 100}])
+async def test_a_queue_with_limits_lets_a_grpc_worker_finish_and_then_refuses_it(limits: dict[str, int]) -> None:
+    async with Cluster(1) as cluster, serving(cluster.node(0)) as served:
+        queue = (await cluster.client()).queue("q")
+
+        def ask(worker: str, number: int, **fields: Any) -> Any:
+            return served.stub.NextJob(pb.NextJobRequest(queue="q", worker=worker, number=number, **fields))
+
+        await queue.add(b"1")
+        first = await ask("busy", 1)
+        waiting = ask("idle", 1, wait_ms=1000)
+        await queue.set_limits(**limits)
+        await queue.add(b"2")
+        with contextlib.suppress(grpc.RpcError):  # It is refused if the limits came first.
+            assert not (await waiting).found
+        assert await ask("busy", 1) == first, "it renews its lease"
+        assert not (await ask("busy", 2, done=first.id)).found
+
+        for worker in ("busy", "idle", "new"):
+            code, detail = await failure(ask(worker, 2, wait_ms=1000))
+            assert code == grpc.StatusCode.INVALID_ARGUMENT
+            assert "'q' has limits" in detail.message
+        status = await queue.status()
+        assert (status.done, status.waiting, len(status.running)) == (1, 1, 0)
+
+        await queue.set_limits()
+        await queue.schedule("later", b"tick", every=3600)
+        assert (await ask("busy", 2)).body == b"2"
 
 
 @pytest.mark.real_time
