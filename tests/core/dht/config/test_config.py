@@ -314,9 +314,9 @@ def test_empty_file_gives_the_defaults(tmp_path: Path, text: str) -> None:
             "dht:\n  cluster:\n    bootstrap_nodes:\n      - ['a:1']\n",
             "4: dht.cluster.bootstrap_nodes: each item must be an address",
         ),
-        ("dht:\n  network:\n    port: 'x\n", ": not valid YAML: "),
+        ("dht:\n  network:\n    port: 'x\n", ": not valid YAML: while scanning a quoted scalar, found unexpected end"),
         ("dht:\n  shared:\n    prefixes:\n      - plan:\n", "or prefix; quote it"),
-        ("dht: {}\n---\ndht: {}\n", "2: not valid YAML: but found another document"),
+        ("dht: {}\n---\ndht: {}\n", "3: the settings must be one YAML document; remove the `---` above"),
         ("dht: \x01\n", ": not valid YAML: "),
     ],
 )
@@ -325,6 +325,12 @@ def test_errors_name_file_and_line_and_the_nearest_key(tmp_path: Path, text: str
     found = refused(path)
     assert found.startswith(f"{path}:")
     assert message in found
+
+
+@pytest.mark.parametrize("form", ["{}---\n", "---\n{}---\n# the end\n", "---\n---\n{}", "{}...\n"])
+def test_empty_documents_are_ignored(tmp_path: Path, form: str) -> None:
+    path = write(tmp_path, form.format("dht:\n  network:\n    port: 7005\n"))
+    assert load_config(path, {}, {}).network.port == 7005
 
 
 @pytest.mark.parametrize(
