@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
-import pytest
+import re
 
-from agi.core.dht import InvalidRequest, InvalidValue, SyncDHTClient
+import pytest
+from google.protobuf.message import Message
+
+from agi.core.dht import InvalidRequest, InvalidValue, SyncDHTClient, cognitive
+from agi.core.dht.cli.api_reference import render
 from agi.core.dht.cognitive import (
     AgentState,
     AgentStates,
@@ -12,6 +16,7 @@ from agi.core.dht.cognitive import (
     MemoryRef,
     PlanCache,
     PlanGraph,
+    PlanStep,
     Proto,
     ServiceDirectory,
     Sessions,
@@ -89,12 +94,39 @@ def test_struct_data_round_trips() -> None:
 
 def test_errors_name_the_field() -> None:
     for wrong, message in (
-        ({"steps": [{"step": 1}]}, 'no field named "step"'),
+        ({"goal": "tea"}, 'PlanGraph has no field named "goal"; its fields are plan_id, goal_text, steps, '),
+        ({"steps": [{}, {"step": 1}]}, r'no field named "step" in steps\[1\]; its fields are step_id, index, '),
+        ({"steps": ["boil"]}, r"expected a PlanStep or a dict of its fields in steps\[0\]; got str. They are step_id"),
+        ({"steps": [""]}, "expected a PlanStep"),
+        ({"steps": [MemoryRef()]}, "expected a PlanStep .* got MemoryRef"),
+        ({"steps": [{"safety_tags": "wet"}]}, r"steps\[0\].safety_tags must be a list; got 'wet'"),
         ({"schema_version": "x"}, "schema_version"),
         (3, "expected a PlanGraph or a dict of its fields; got int"),
     ):
         with pytest.raises(InvalidValue, match=message):
             Proto(PlanGraph).encode(wrong)  # type: ignore[arg-type]
+
+
+def test_a_dict_may_hold_messages_and_json_names() -> None:
+    plan = PlanGraph(goal_text="tea", steps=[PlanStep(safety_tags=["hot"])])
+    for given in (
+        {"goalText": "tea", "steps": [{"safetyTags": ["hot"]}]},
+        {"goal_text": "tea", "steps": plan.steps, "metadata": None},
+        {"goal_text": "tea", "steps": (step for step in [{"safety_tags": ("hot",)}])},
+    ):
+        assert Proto(PlanGraph).message(given) == plan
+
+
+def test_the_error_and_the_reference_list_every_field_of_every_record() -> None:
+    records = [kind for kind in vars(cognitive).values() if isinstance(kind, type) and issubclass(kind, Message)]
+    assert PlanStep in records
+    for kind in records:
+        names = list(as_dict(kind()))
+        with pytest.raises(InvalidValue, match=f"its fields are {', '.join(names)}$"):
+            Proto(kind).message({"unknown": 1})
+        assert re.findall(r"^    (\w+): ", render(kind), re.MULTILINE) == names
+    for line in ("steps: list[PlanStep]", "metadata: dict[str, str]", "schema_version: int", "goal_text: str"):
+        assert line in render(PlanGraph)
 
 
 def test_services_refuse_the_wrong_kind_of_client(sync_client: SyncDHTClient) -> None:
