@@ -53,6 +53,18 @@ def around() -> dict[str, object]:
 
 
 @pytest.mark.real_time
+def test_importing_the_server_leaves_structlog_alone() -> None:
+    pytest.importorskip("rich")
+    program = """
+import agi.core.dht.cli, agi.core.dht.node.lifecycle.local_mode, agi.core.dht.server
+import structlog
+assert not structlog.is_configured()
+assert isinstance(structlog.dev.default_exception_formatter, structlog.dev.RichTracebackFormatter)
+"""
+    subprocess.run([sys.executable, "-c", program], check=True, timeout=HANG_S)
+
+
+@pytest.mark.real_time
 @pytest.mark.parametrize("run", [asyncio.run, system.run], ids=["asyncio", "best"])
 @pytest.mark.fresh_interpreter
 def test_server_startup(run: Run, tmp_path: Path) -> None:
