@@ -15,6 +15,10 @@ from agi.core.dht.client.api.locks import semaphores
 from agi.core.dht.client.batching import batch, flow_control
 from agi.core.dht.client.core import read_modify_write
 from agi.core.dht.client.queues import periodic, queue, results, submissions, worker
+from agi.core.dht.client.streams import events as stream_events
+from agi.core.dht.client.streams import heads as stream_heads
+from agi.core.dht.client.streams import stream
+from agi.core.dht.client.streams import writer as stream_writer
 from agi.core.dht.cognitive import codec, common, memories, skills, turns
 from agi.core.dht.config import KNOBS, Config
 from agi.core.dht.coordinator import consensus, requests, scan, search, writes
@@ -35,6 +39,7 @@ from agi.core.dht.protocol import admission, roles
 from agi.core.dht.protocol.formats import vectors
 from agi.core.dht.protocol.registers import consensus as registers
 from agi.core.dht.protocol.registers import locks, queues, slot_table, transaction_terms
+from agi.core.dht.protocol.registers import streams as stream_commands
 from agi.core.dht.protocol.replication import group_commit, merkle
 from agi.core.dht.queues import additions, arguments, cancelled, entries, gates, records, slots
 from agi.core.dht.queues import keys as queue_keys
@@ -157,6 +162,21 @@ A queue can be of any length. Each is coordinated through one key, so use severa
 | Additions in flight per queue and client | {slots.SLOTS_MAX} | the others wait; `Overloaded` at their timeout |
 | Transactions whose jobs a client is moving into queues | {worker.CONCURRENT_RELAYS} | further calls commit, and then wait within their timeout |
 | Recognition of a retransmitted addition | {slot_table.IDLE_S} s, or until {slot_table.REMEMBERED_SLOTS_MAX:,} others are in flight or come from new clients | a call stops resending after {slot_table.RESEND_S} s, and raises `OutcomeUnknown`. Beyond that many others, it may add its jobs twice |
+
+## Event streams
+
+A stream can be of any length.
+
+| resource | limit | when exceeded |
+|---|---|---|
+| Size of an event | {size(stream_events.EVENT_BYTES_MAX)} | `InvalidValue` |
+| One `append_many` | {stream_commands.APPEND_EVENTS_MAX:,} events and {size(stream_events.APPEND_BYTES_MAX)}. In a transaction, its limits apply, and the stream's head record counts too | `InvalidRequest` |
+| Length of a stream's or writer's name | {stream.NAME_BYTES_MAX} bytes | `InvalidKey` |
+| Unsent events of a writer | {size(stream_writer.BUFFER_BYTES)}, and one more event | `write` waits |
+| Outage that a writer waits out | its `timeout`: {stream_writer.OUTAGE_S:g} s, and at most {types.TIMEOUT_S_MAX:g} s | `Unavailable` or `OutcomeUnknown` |
+| Writers of a stream | {stream_commands.WRITERS_MAX} that are open and have appended within {stream_commands.WRITER_IDLE_MS // 1000} s | `InvalidRequest` |
+| Pause of a writer, in a stream with {stream_commands.IDLE_WRITERS_KEPT} or more | {stream_commands.WRITER_IDLE_MS // 1000} s, or for as long as the stream keeps the writer's last event | `FenceRejected` |
+| Streams that a client follows with a watch each | {stream_heads.WATCHED_MAX} | the others share one subscription, or are read every {stream_heads.POLL_S:g} s if a role forbids their common prefix, and notice an expiry within {stream_heads.SWEEP_S:g} s. Tested with 10,000 |
 
 ## Agent state
 

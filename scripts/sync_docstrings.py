@@ -38,7 +38,7 @@ FORWARDERS = {
     ],
 }
 """The generated modules, and the blocking classes that inherit from each."""
-_CLIENT_MODULES = "client", "data_calls", "jobs", "large_values", "locks", "queues", "search", "transactions", "watches"
+_CLIENT_MODULES = "client data_calls jobs large_values locks queues search streams transactions watches".split()
 MODULES = [*(f"agi.core.dht.client.sync.{name}" for name in _CLIENT_MODULES), "agi.core.dht.cognitive.sync"]
 """The modules with blocking methods that are written by hand."""
 OWN_TEXT = {

@@ -102,6 +102,8 @@ class ClusterTopology(TypedDict):
     """The default timeout of a call."""
     retry_count: int
     members: list[MemberInfo]
+    revision: NotRequired[int]
+    """The lowest protocol revision among the members that the reporting node has met. Some features need a minimum."""
     counts_calls: NotRequired[str]
     """The id of the reporting node, to which clients send their call metrics."""
 

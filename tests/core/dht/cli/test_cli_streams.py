@@ -1,47 +1,57 @@
-"""With a closed, full or broken stdin, stdout or stderr, a command either finishes normally or reports why not."""
+"""`agi-dht stream`."""
 
 from __future__ import annotations
 
+import os
 import subprocess
-from typing import Any
+import sys
 
-import pytest
 from waiting import HANG_S
 
 
-def _run(helpers: Any, cluster: Any, streams: str, *arguments: str) -> subprocess.CompletedProcess[bytes]:
-    return subprocess.run(
-        ["bash", "-c", f'"$@" {streams}', "bash", *helpers.command(*arguments)],
-        stdin=subprocess.DEVNULL,
-        capture_output=True,
-        timeout=HANG_S,
-        env=helpers.unmeasured(cluster.connect),
-    )
+def test_lines_are_appended_printed_and_listed(dht):
+    last = dht("stream", "cli:a", "--append", "-", "--max-length", "4", "--json", stdin=b"0\na\tb\r\n\n\xff\nend").json
+    assert last["appended"] == 5
+    first = last["last_offset"] - 3
+    assert dht("stream", "cli:a", "--limit", "2").text == f"{first}\t\ta\\tb\n{first + 1}\t\t\n"
+    assert dht("stream", "cli:a", "--after", str(first + 1), "--json").lines == [
+        {"offset": first + 2, "writer": "", "begins": False, "value_base64": "/w=="},
+        {"offset": first + 3, "writer": "", "begins": False, "value": "end"},
+    ]
+    dropped = dht("stream", "cli:a", "--after", str(first - 2))
+    assert (dropped.code, dropped.out) == (1, b"")
+    assert "dropped" in dropped.err
+
+    assert dht("put", "stream:cli:own", "value").code == 0
+    (listed,) = dht("stream", "--prefix", "cli:", "--json").lines
+    assert listed.items() >= {"name": "cli:a", "events": 4, "last_offset": first + 3, "max_length": 4}.items()
+    assert "cli:a" in dht("stream").text
+    assert dht("stream", "cli:own", "--delete").code != 0
+    assert dht("stream", "cli:a", "--delete", "--json").json == {"deleted": True}
+    assert dht("stream", "--prefix", "cli:").out == b""
 
 
-@pytest.mark.parametrize(
-    ("streams", "arguments", "code"),
-    [
-        ("<&- >&- 2>&-", ["put", "p:streams", "v"], 0),
-        (">&-", ["get", "p:streams"], 0),
-        (">&- 2>&-", ["scan", "p:streams"], 0),
-        ("2>&-", ["get", "p:nothing"], 3),
-        ("2>/dev/full", ["get", "p:nothing"], 3),
-        ("2> >(exec true)", ["get", "p:nothing"], 3),
-        ("2>/dev/full", ["put", "--wrong"], 2),
-        ("2>/dev/full", ["get", "p", "--connect", "127.0.0.1:1", "--timeout", "0.3"], 23),
-        ("2>/dev/full", ["wait-healthy"], 0),
-    ],
-)
-def test_the_exit_code_does_not_depend_on_the_reader(
-    helpers: Any, cluster: Any, streams: str, arguments: list[str], code: int
-) -> None:
-    assert helpers.process(cluster.connect, "put", "p:streams", "v").code == 0
-    assert _run(helpers, cluster, streams, *arguments).returncode == code
+def test_misuse_is_refused(dht):
+    assert dht("stream", "--follow").code == 2
+    assert dht("stream", "misused", "--delete", "--close").code == 2
+    endless = dht("stream", "misused", "--append", "-", stdin=b"short\n" + bytes(5 << 20))
+    assert endless.code != 0
+    assert "appended 1 line before" in endless.err
 
 
-def test_a_closed_stdin_is_not_an_empty_value(helpers: Any, cluster: Any) -> None:
-    assert helpers.process(cluster.connect, "put", "p:stdin", "before").code == 0
-    ended = _run(helpers, cluster, "<&-", "put", "p:stdin")
-    assert (ended.returncode, ended.stderr) == (1, b"error: Bad file descriptor\n")
-    assert helpers.process(cluster.connect, "get", "p:stdin").out == b"before"
+def test_a_follower_prints_each_line_as_soon_as_it_enters_the_pipe(cluster):
+    command = [sys.executable, "-m", "agi.core.dht.cli", "stream", "piped"]
+    options = {"env": os.environ | {"AGI_DHT_CONNECT": cluster.connect}, "stdout": subprocess.PIPE, "bufsize": 0}
+    with (
+        subprocess.Popen([*command, "--follow"], **options) as follower,
+        subprocess.Popen([*command, "--append", "-", "--close"], stdin=subprocess.PIPE, **options) as appender,
+    ):
+        try:
+            for line in (b"one\n", b"two\n"):
+                appender.stdin.write(line)
+                assert follower.stdout.readline().endswith(b"\t\t" + line)
+            appender.stdin.close()
+            assert (appender.wait(HANG_S), follower.wait(HANG_S)) == (0, 0)
+        finally:
+            appender.kill()
+            follower.kill()

@@ -116,13 +116,15 @@ class ClusterBackend(StorageBackend):
         async for entry in self._client.iterate(""):
             if not is_internal(entry.key, entry.value) or entry.key.startswith(("resp:db", "vectors:")):
                 page.append(copy_of(entry))
-            elif entry.key.startswith(("queue:", "journal:")):
+            elif entry.key.startswith(("queue:", "journal:", "stream:")):
                 left += 1
             if len(page) == size:
                 yield page
                 page = []
         if left:
-            _log.warning("%d keys of queues and conversations stay in their cluster: copy them with agi-dht dump", left)
+            _log.warning(
+                "%d keys of queues, streams and conversations stay in their cluster: copy them with agi-dht dump", left
+            )
         yield page
 
 

@@ -6,10 +6,11 @@ from __future__ import annotations
 import re
 
 from agi.core.dht.errors import DHTError
+from agi.core.dht.protocol.formats.streams import head_of, parse_chunk_key
 from agi.core.dht.protocol.formats.vectors import definition_of
 from agi.core.dht.protocol.registers.locks import unpack_lock
 
-RESERVED_PREFIXES = ("journal:", "large:", "lock:", "queue:", "resp:", "vectors:")
+RESERVED_PREFIXES = ("journal:", "large:", "lock:", "queue:", "resp:", "stream-part:", "stream:", "vectors:")
 PROCESS_PREFIXES = ("resp:port:", "resp:port-knows-pieces:", "resp:scan:")
 """The keys with which Redis ports announce themselves and keep their cursors. A copy of the data must not have them,
 or its ports would redirect clients to the original's."""
@@ -19,20 +20,20 @@ _INTERNAL_NAME = re.compile(
     r"|queue:[^:]*:(?:head$|~|(?:job-[a-z]+|piece|worker|worker-bell):)"
     r"|resp:(?:db[0-9]+|node|piece|port|port-knows-pieces|scan):"
 )
-_DECODERS = {"lock:": unpack_lock, "vectors:": definition_of}
-"""Locks and collections can have any name, so only their values identify them."""
+_DECODERS = {"lock:": unpack_lock, "vectors:": definition_of, "stream:": head_of}
+"""Locks, collections and streams can have any name, so only their values identify them."""
 
 
 def is_internal(key: str, value: bytes | None = None) -> bool:
-    """Returns whether a record is one of the store's own. Without the value, locks and the definitions of collections
-    are not recognized.
+    """Returns whether a record is one of the store's own. Without the value, locks, the definitions of collections
+    and the head records of streams are not recognized.
 
     >>> is_internal("queue:mail:head"), is_internal("queue:mail:1"), is_internal("vectors:a", b"text")
     (True, False, False)
     """
     decode = _DECODERS.get(key[: key.find(":") + 1])
     if decode is None or value is None:
-        return _INTERNAL_NAME.match(key) is not None
+        return _INTERNAL_NAME.match(key) is not None or parse_chunk_key(key.encode(errors="replace")) is not None
     try:
         decode(value)
     except DHTError:

@@ -92,6 +92,8 @@ class OrphanCollector(Sweep):
         self._interval_s = interval_s
         self._kind = 0
         """The index of the layout that the current sweep has reached."""
+        self._large_value: dict[str, set[str]] = {}
+        """The parts of the last value that spans several pages, by its key, so that a sweep walks its tree once."""
         self._offset_ms = 0
         self._loaded = self._changed = False
 
@@ -188,6 +190,7 @@ class OrphanCollector(Sweep):
                     raise unread
             except Exception as error:  # noqa: BLE001  # raised below
                 failure = failure or error
+            self._large_value = {}
             self._kind = index + 1
             self._at = b""
         self._kind = 0
@@ -202,13 +205,13 @@ class OrphanCollector(Sweep):
         self._node.ready_coordinator()
 
     async def _check_page(self, parts: Parts, keys: list[bytes]) -> None:
-        orphans = sorted(await self._find_orphans(parts, list(filter(self._node.leads, keys)), self._read))
+        orphans = sorted(await self._find_orphans(parts, list(filter(self._node.leads, keys)), is_final=False))
         certain: set[bytes] | None = None
         for first in range(0, len(orphans), CONCURRENT_DELETES):
             some = orphans[first : first + CONCURRENT_DELETES]
             if due := await self._due(some):
                 if certain is None:  # Once per page, because it may walk a large tree.
-                    certain = set(await self._find_orphans(parts, orphans[first:], self._decide))
+                    certain = set(await self._find_orphans(parts, orphans[first:], is_final=True))
                 await all_of(self._delete(key, version) for key, version in due.items() if key in certain)
             self._at = some[-1] + b"\0"
 
@@ -234,13 +237,14 @@ class OrphanCollector(Sweep):
                 self._found.put(name, noted[0] if noted else now_ms)
         return due
 
-    async def _find_orphans(self, parts: Parts, keys: list[bytes], read_heads: ReadKeys) -> list[bytes]:
+    async def _find_orphans(self, parts: Parts, keys: list[bytes], *, is_final: bool) -> list[bytes]:
         """Returns those of `keys` (parts of multi-key values, such as chunks) that their value's manifest does not
         reference.
 
         The records of writes in progress (`Parts.kept_by`) are read before the manifests, so a part's writer either
-        still has its record or has already stored the manifest.
+        still has its record or has already stored the manifest. Unless the check `is_final`, it may be outdated.
         """
+        read_heads: ReadKeys = self._decide if is_final else self._read
         heads: dict[str, list[str]] = {}
         owners = await self._owner_keys(list(map(bytes.decode, keys)))
         for part in map(bytes.decode, keys):
@@ -261,10 +265,14 @@ class OrphanCollector(Sweep):
                     continue  # An application's manifest may itself be chunked, which hides what it references.
 
                 named = () if record is None else parts.named(head, record[HEADER:])
-                if not isinstance(named, ChunkNames):
+                if not is_final and head in self._large_value:
+                    named = self._large_value[head]
+                elif not isinstance(named, ChunkNames):
                     named = set(named)
                     if not await self._add_descendants(parts, named):
                         continue
+                    if len(named) > PAGE_KEYS:
+                        self._large_value = {head: named}
                 candidates = [part for part in heads[head] if part not in named]
                 found += await self._unclaimed(parts, candidates, read_heads)
 

@@ -1,0 +1,103 @@
+"""A stream against a list, under random appends, limits, and compactions that are delayed, lost or overtaken."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+
+import pytest
+from cluster import Cluster
+from streams.streams_support import chores_done, collect_orphans, head_in, listed, referenced_chunks, stored_chunks
+
+from agi.core.dht import EventsDropped
+from agi.core.dht.client.streams import store
+from agi.core.dht.protocol.formats.chunked_list import count_of
+from agi.core.dht.protocol.formats.streams import encode, size_of
+from lab.swarm import knobs
+
+FOLD = 3
+SMALL = {
+    "protocol.formats.chunked_list.FOLD": FOLD,
+    "protocol.registers.streams.INLINE_BYTES": 60,
+    "protocol.registers.streams.INLINE_BYTES_MAX": 300,
+    "protocol.registers.streams.COMPACTION_MS": 1,
+    "client.streams.store.CHUNK_BYTES": 100,
+}
+
+
+class Model:
+    """The values that a stream keeps, by offset."""
+
+    def __init__(self):
+        self.values = {}
+        self.max_length = self.max_bytes = 0
+
+    def append(self, values, last, max_length=None, max_bytes=None):
+        assert not self.values or last == max(self.values) + len(values)
+        self.values |= enumerate(values, last - len(values) + 1)
+        self.max_length = self.max_length if max_length is None else max_length
+        self.max_bytes = self.max_bytes if max_bytes is None else max_bytes
+        while len(self.values) > 1 and (0 < self.max_length < len(self.values) or 0 < self.max_bytes < self.size()):
+            del self.values[min(self.values)]
+
+    def size(self):
+        return sum(len(encode(("", value))) for value in self.values.values())
+
+
+async def check_reads(stream, model, rng):
+    first, last = min(model.values), max(model.values)
+    after = rng.choice((0, first - 1, rng.randint(first, last)))
+    expected = {offset: value for offset, value in model.values.items() if offset > after}
+    assert {event.offset: event.value async for event in stream.read(after)} == expected
+    with pytest.raises(EventsDropped):
+        await listed(stream.read(first - rng.choice((2, 2, 9))))
+
+
+async def run_model(seed, monkeypatch, steps=150):
+    rng = random.Random(seed)
+    model = Model()
+    held = []
+    start_chores = store.StreamStore.start_chores
+    delay_chance = rng.choice((0.0, 0.3, 0.7))
+
+    def maybe_delay(*arguments):
+        if rng.random() < delay_chance:
+            held.append(arguments)
+        else:
+            start_chores(*arguments)
+
+    monkeypatch.setattr(store.StreamStore, "start_chores", maybe_delay)
+    async with Cluster(1, factor=1) as cluster:
+        client = await cluster.client()
+        for _ in range(steps):
+            limits = {}
+            if rng.random() < 0.04:
+                limits = {"max_length": rng.choice((0, 0, 3, 40)), "max_bytes": rng.choice((0, 0, 70, 2000))}
+            stream = client.stream("s", **limits)
+            values = [rng.randbytes(rng.choice((0, 8, 8, 30, 120))) for _ in range(rng.choice((1, 1, 2, 7)))]
+            model.append(values, await stream.append_many(values), **limits)
+            if held and rng.random() < 0.4:
+                start_chores(*held.pop(-rng.randint(1, min(3, len(held)))))
+            await asyncio.sleep(0.002)
+            if rng.random() < 0.3:
+                await check_reads(stream, model, rng)
+            head = await head_in(client, "s")
+            assert (count_of(head.segments), sum(map(size_of, head.segments))) == (head.end - head.base, head.size)
+
+        delay_chance = 0.0
+        model.append([b""], await client.stream("s").append(b""))
+        await chores_done(client)
+        head = await head_in(client, "s")
+        assert len(head.segments) <= 2 * FOLD * (1 + max(each.level for each in head.segments))
+        assert head.size - model.size() <= (size_of(head.segments[0]) if head.segments[0].level < 2 else 0)
+        if held or rng.getrandbits(1):
+            await collect_orphans(cluster)
+        assert await stored_chunks(client) == await referenced_chunks(client, "s")
+        await check_reads(stream, model, rng)
+
+
+@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(each, marks=pytest.mark.heavy) for each in range(2, 12))])
+async def test_a_stream_behaves_like_a_list(seed, monkeypatch):
+    """E6, E8."""
+    with knobs.applied(SMALL):
+        await run_model(seed, monkeypatch)
