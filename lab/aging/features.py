@@ -27,7 +27,14 @@ from lab.chunked import delete_chunked, put_chunked
 Feature = Callable[[DHTClient, int], Awaitable[None]]
 FEATURES: dict[str, Feature] = {}
 """Each takes a client and the number of the generation."""
-SLOW = {"orphans": 12, "fences": 24, "queue_names": 24, "submitted_jobs": 24, "deleted_queues": 24}
+SLOW = {
+    "orphans": 12,
+    "expired_streams": 12,
+    "fences": 24,
+    "queue_names": 24,
+    "submitted_jobs": 24,
+    "deleted_queues": 24,
+}
 """The features whose garbage is kept by design, and for how many hours. They cannot level off in a run of less than
 four times that, so they then stop after its first quarter."""
 KEYS = 10
@@ -298,6 +305,31 @@ async def watches(client: DHTClient, n: int) -> None:
         await client.put(f"{prefix}1", b"x", ttl_seconds=TTL_S)
         await watch.next(WAIT_S)
         await copy.catch_up(WAIT_S)
+
+
+@feature
+async def streams(client: DHTClient, n: int) -> None:
+    run = client.stream(f"run{n}")
+    async with run.writer("model") as writer:
+        for _ in range(3):
+            await writer.write(bytes(1000))
+            await writer.flush()
+    await client.transact(lambda tx: run.append(bytes(3000), tx=tx))
+    await run.close()
+    assert [event async for event in run.read()] == [event async for event in run.follow()]
+    await run.delete()
+
+
+@feature
+async def expired_streams(client: DHTClient, n: int) -> None:
+    """Also keeps two streams at their limits, whose writers crash. They expire once the load has stopped."""
+    await client.stream(f"brief{n}", ttl_seconds=TTL_S).append_many([bytes(1000)] * 3)
+    by_length = client.stream("by length", ttl_seconds=3 * 3600, max_length=4)
+    by_bytes = client.stream("by bytes", ttl_seconds=3 * 3600, max_bytes=8000)
+    for stream in (by_length, by_bytes):
+        writer = await stream.writer(f"crashed{n}").__aenter__()
+        await writer.write(bytes(3000))
+        await writer.flush()
 
 
 @feature

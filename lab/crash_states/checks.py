@@ -9,8 +9,8 @@ from pathlib import Path
 from agi.core.dht import DHTError, SyncDHTClient
 from lab.crash_states.driver import TIMEOUT_S
 from lab.crash_states.history import Expectation
-from lab.crash_states.layout import AUDIT, BACKUP, KEY_FILE, LOCK, QUEUE, RESTORED, STORE, read_cut_files
-from lab.crash_states.marks import CHUNKED_PREFIX, JOB_PREFIX, digest, job_key
+from lab.crash_states.layout import AUDIT, BACKUP, KEY_FILE, LOCK, QUEUE, RESTORED, STORE, STREAM, read_cut_files
+from lab.crash_states.marks import CHUNKED_PREFIX, EVENT_PREFIX, JOB_PREFIX, digest, job_key
 from lab.crash_states.processes import OpenError, open_store, run_command
 from lab.crash_states.recording import Recording
 from lab.crash_states.states import State
@@ -112,13 +112,23 @@ def _read_values(client: SyncDHTClient, keys: list[str]) -> Values:
     for key in keys:
         if key.startswith(CHUNKED_PREFIX):
             values[key] = client.get(key, consistency="linearizable")
-        elif not key.startswith(JOB_PREFIX):
+        elif not key.startswith((JOB_PREFIX, EVENT_PREFIX)):
             values[key] = client.get(key)
     if any(key.startswith(JOB_PREFIX) for key in keys):
         for body in _take_jobs(client):
             values[job_key(body)] = body
+    if any(key.startswith(EVENT_PREFIX) for key in keys):
+        values |= _read_events(client)
     digests = {key: digest(value) for key, value in values.items()}
     return {key: value for key, value in digests.items() if value is not None}
+
+
+def _read_events(client: SyncDHTClient) -> dict[str, bytes]:
+    values = [event.value for event in client.stream(STREAM).read() if not event.begins]
+    numbers = [value[0] for value in values]
+    if numbers != sorted(set(numbers)):
+        raise Violation(f"events are repeated or out of order: {numbers}")
+    return {f"{EVENT_PREFIX}{value[0]}": value for value in values}
 
 
 def _take_jobs(client: SyncDHTClient) -> list[bytes]:
@@ -172,7 +182,7 @@ def _check_versions(client: SyncDHTClient, found: Values, expected: Expectation)
     if new_version <= max(expected.versions.values(), default=0):
         raise Violation("a version went back: a new write")
     for key, value in found.items():
-        if key.startswith((CHUNKED_PREFIX, JOB_PREFIX)):
+        if key.startswith((CHUNKED_PREFIX, JOB_PREFIX, EVENT_PREFIX)):
             continue
         entry = client.get_entry(key)
         if entry is None or digest(entry.value) != value:

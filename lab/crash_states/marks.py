@@ -13,6 +13,8 @@ import msgspec
 MARKS_FILE = "marks"
 CHUNKED_PREFIX = "large "
 """Keys with this prefix hold chunked values."""
+EVENT_PREFIX = "event "
+"""A key with this prefix stands for an event in the stream."""
 JOB_PREFIX = "job "
 """A key with this prefix stands for a job in the queue."""
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import sys
 import threading
 from collections.abc import Callable
@@ -11,8 +12,8 @@ from pathlib import Path
 
 from agi.core.dht.storage.key_file import read_keys
 from lab.crash_states.driver import TIMEOUT_S, Driver, wait_until
-from lab.crash_states.layout import AUDIT, BACKUP, INTERVAL, KEY_FILE, LOCK, QUEUE, RESTORED, STORE
-from lab.crash_states.marks import Event, job_key
+from lab.crash_states.layout import AUDIT, BACKUP, INTERVAL, KEY_FILE, LOCK, QUEUE, RESTORED, STORE, STREAM
+from lab.crash_states.marks import EVENT_PREFIX, Event, job_key
 
 SMALL = 100
 TWO_PAGES = 7000
@@ -155,6 +156,36 @@ def long_queue(driver: Driver, *settings: str) -> None:
     add_jobs(6)
 
 
+def stream(driver: Driver, *settings: str) -> None:
+    """Events move from the head record to chunks, and the oldest are dropped. Each starts with its number."""
+    max_length = 5
+    driver.open(*settings)
+    driver.settle()
+    driver.start_checking()
+    events = driver.client.stream(STREAM, max_length=max_length)
+    numbers = itertools.count()
+
+    def append(name: str, sizes: list[int], send: Callable[[list[bytes]], object]) -> None:
+        values = {next(numbers): driver.make_value(size) for size in sizes}
+        values = {number: bytes([number]) + value for number, value in values.items()}
+        writes: dict[str, bytes | None] = {f"{EVENT_PREFIX}{number}": value for number, value in values.items()}
+        writes |= {f"{EVENT_PREFIX}{number - max_length}": None for number in values if number >= max_length}
+        with driver.step(name, writes):
+            send(list(values.values()))
+
+    def write(values: list[bytes]) -> None:
+        writer.write(values[0])
+        writer.flush()
+
+    with events.writer("writer") as writer:
+        for size in SMALL, 1500, 1500:
+            append(f"write of {size} bytes", [size], write)
+    append("large append", [LARGE, SMALL], events.append_many)
+    append("transaction", [TWO_PAGES], lambda values: driver.client.transact(lambda _: events.append_many(values)))
+    append("append that drops chunks", [SMALL] * 4, events.append_many)
+    driver.settle()
+
+
 def flush(driver: Driver, *settings: str) -> None:
     """Fills the write buffer, so that RocksDB starts a new log and writes a table while calls go on."""
 
@@ -290,7 +321,7 @@ def _with_interval(workload: Callable[[Driver, str], None]) -> Workload:
     return lambda driver: workload(driver, INTERVAL)
 
 
-_IN_BOTH_SYNC_MODES = (puts, chunked, transactions, counters, concurrent, queue, long_queue, flush, compact)
+_IN_BOTH_SYNC_MODES = (puts, chunked, transactions, counters, concurrent, queue, long_queue, stream, flush, compact)
 _OTHERS = (creation, reopen, recovery, snapshot, restore, encryption, rotation, audit)
 WORKLOADS: dict[str, Workload] = {
     **{workload.__name__: workload for workload in _IN_BOTH_SYNC_MODES},

@@ -16,9 +16,10 @@ from agi.core.dht.protocol.access import Principal
 from agi.core.dht.protocol.roles import Role
 from lab.swarm.model import World
 
+_OPEN_PREFIXES = "big:", "large:", "counter", "fenced:", "fresh:", "once:", "queue:", "stream:", "v:"
 RESTRICTED = Role(
-    read=("k:", "bank:", "big:", "large:", "counter", "fenced:", "fresh:", "once:", "queue:", "v:"),
-    write=("k:0", "bank:0", "bank:1", "big:", "large:", "counter", "fenced:", "fresh:", "once:", "queue:", "v:"),
+    read=("k:", "bank:", *_OPEN_PREFIXES),
+    write=("k:0", "bank:0", "bank:1", *_OPEN_PREFIXES),
     lock=("",),
 )
 """The role of restricted clients. They may read all shared keys and accounts, but write only half of them."""

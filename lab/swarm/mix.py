@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import random
 
-from lab.swarm import arguments, features, jobs, keys, queue_backups, roles
+from lab.swarm import arguments, features, jobs, keys, queue_backups, roles, streams
 from lab.swarm.caller import Caller, Kind
 
 Family = tuple[Kind, ...]
@@ -26,6 +26,7 @@ READERS: tuple[Family, ...] = (
     (keys.watch, keys.copy, keys.cache),
 )
 """The calls that write, and that only read, the shared keys."""
+STREAMS: Family = (streams.append, streams.write_events, streams.read_events, streams.follow_events, streams.end_stream)
 FEATURES: tuple[Family, ...] = (
     (features.incr, features.lock, arguments.count_privately, arguments.malformed),
     (features.transfer, features.transfer_burst),
@@ -42,6 +43,7 @@ FEATURES: tuple[Family, ...] = (
         jobs.hold_permit,
     ),
     (features.search, features.manage_collection, arguments.typed_fields, arguments.invalid),
+    STREAMS,
 )
 """Calls with keys of their own, which the calls of a family share."""
 OPERATIONS: Family = (
@@ -63,6 +65,7 @@ WAITS: set[Kind] = {
     jobs.join_jobs,
     jobs.compete_for_jobs,
     jobs.map_jobs,
+    streams.follow_events,
     features.manage_collection,
     features.repair,
     features.snapshot,
@@ -77,8 +80,10 @@ SIMULATED: set[Kind] = {
     queue_backups.dump_queue,
     queue_backups.lose_chunk,
     roles.change_roles,
+    *STREAMS,
 }
-"""The soak omits these. It has a real Redis port and no certificates, and the blocking client hides its core."""
+"""The soak omits these. It has a real Redis port and no certificates, and the blocking client hides its core and
+has other iterators."""
 ALL = tuple(dict.fromkeys(kind for family in (*WRITERS, *READERS, *FEATURES, OPERATIONS) for kind in family))
 READS = {kind for family in READERS for kind in family}
 KINDS = tuple(kind for kind in ALL if kind not in SIMULATED)
@@ -95,6 +100,7 @@ AT_REST = (
     features.lock,
     features.large,
     features.search,
+    streams.read_all_streams,
 )
 
 

@@ -12,6 +12,8 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 
+from lab.swarm.stream_model import StreamModel
+
 
 def label(value: bytes) -> bytes:
     """Returns the short name of a value from `World.value`. It includes the length, so a truncated value differs."""
@@ -91,6 +93,7 @@ class World:
         increments, increments_tried: acknowledged and attempted increments of the counter.
         jobs_tried, jobs_added, jobs_done: labels of the jobs whose addition began or was acknowledged, and that ran.
         tokens: for each lock, the highest fencing token that was granted.
+        streams: the model of each stream that has been used.
     """
 
     def __init__(self, now: Callable[[], float], find: Callable[[str, str], None], keys: int, span: int) -> None:
@@ -112,6 +115,7 @@ class World:
         self.jobs_added: set[bytes] = set()
         self.jobs_done: set[bytes] = set()
         self.tokens: Counter[str] = Counter()
+        self.streams: dict[str, StreamModel] = {}
         self._histories: defaultdict[str, KeyHistory] = defaultdict(KeyHistory)
         self._values_made = 0
 

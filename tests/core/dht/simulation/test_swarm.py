@@ -111,6 +111,7 @@ def test_the_mix_makes_every_public_call(monkeypatch):
     rare = {  # These calls are rare in the full mix, so kinds of their own run while they are missing.
         "Transaction.expect": [keys.put, keys.transact],
         "Value": [features.large],
+        "Stream": mix.STREAMS,
     }
     for seed in range(1, 41):
         extra = [kinds for start, kinds in rare.items() if any(name.startswith(start) for name in missing)]

@@ -53,6 +53,7 @@ def test_a_missing_sync_is_found(tmp_path: Path) -> None:
         ("chunked-interval", 20),
         ("concurrent", 30),
         ("concurrent-interval", 20),
+        ("stream", 30),
         ("second-loss-log", 20),
     ],
 )
