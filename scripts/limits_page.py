@@ -51,7 +51,7 @@ from agi.core.dht.redis.lua import runner
 from agi.core.dht.redis.model import chunked_list, keyset, tree
 from agi.core.dht.redis.resp import parser
 from agi.core.dht.repair import handoff, merkle_responder
-from agi.core.dht.replica import tallies
+from agi.core.dht.replica import sparse_ranges, tallies
 from agi.core.dht.ring import consistent
 from agi.core.dht.runtime import malloc, memory_limit
 from agi.core.dht.search import analysis, filters, manager
@@ -231,6 +231,7 @@ A stream can be of any length.
 | Writes of one group commit | {size(group_commit.GROUP_BYTES_MAX)} | `Overloaded` |
 | Requests at a replica that wait for a newer topology | {replica_requests.PARKED_MAX:,} requests, and {size(replica_requests.PARKED_BYTES_MAX)} of keys and records | `Overloaded` |
 | Vector searches | **In practice** 26 over 20,000 vectors, beyond which most time out, unless they [wait for their turn](../client.md#timeouts-and-overload) in one client. Hard limit: {search.SEARCHES_MAX} as coordinator, with scans {replica_requests.REPLICA_SCANS_MAX} as replica | `Overloaded` |
+| Index of the ranges in which scans skip dead keys | {size(sparse_ranges.BYTES_MAX)}, or about 400,000 live keys there, and less on a node with little memory | scans read the dead keys of some ranges again |
 | Cached counts of keys | {size(tallies.BYTES_MAX)}, and less on a node with little memory | counts read the keys again |
 | Vectors in memory | **In practice** 400 collections, beyond which creating one costs up to three times as much. Hard limit: {setting("search.memory_max_mb")}; {manager.COLLECTIONS_MAX:,} collections | `ConfigError` for searches; the least recently used index is evicted |
 | Scans | **In practice** 19, beyond which some are refused, unless they [wait for their turn](../client.md#timeouts-and-overload) in one client. Hard limit: {scan.SCANS_MAX} as coordinator, {replica_requests.REPLICA_SCANS_MAX} as replica | `Overloaded` |

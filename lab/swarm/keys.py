@@ -15,6 +15,7 @@ from agi.core.dht.parts import redis_lists
 from agi.core.dht.protocol.formats.chunked_list import PIECE, Segment, encode_chunk
 from agi.core.dht.replica import acceptor
 from lab.swarm.caller import Caller
+from lab.swarm.model import TRANSIENT
 
 STALE_S = 0.3
 
@@ -130,9 +131,9 @@ async def reconnect(caller: Caller) -> None:
 # --- scans
 
 
-async def scan(caller: Caller) -> None:
+async def scan(caller: Caller, prefix: str = "") -> None:
     world = caller.world
-    prefix = caller.prefix()
+    prefix = prefix or caller.prefix()
     began = caller.world.now()
     limit = caller.rng.choice((1, 3, 10, 50))
     reverse = caller.rng.random() < 0.4
@@ -142,10 +143,10 @@ async def scan(caller: Caller) -> None:
     world.check_read(by, {pair.key: pair.value for pair in pairs}, covered, began)
 
 
-async def iterate(caller: Caller) -> None:
+async def iterate(caller: Caller, prefix: str = "") -> None:
     world = caller.world
     client = caller.client
-    prefix = caller.prefix()
+    prefix = prefix or caller.prefix()
     began = caller.world.now()
     size = min(caller.rng.choice((world.span // 4 + 1, 1000)), types.SCAN_LIMIT_MAX)
     reverse = caller.rng.random() < 0.4
@@ -161,12 +162,37 @@ async def iterate(caller: Caller) -> None:
     world.check_read(by, dict(found), covered, began)
 
 
-async def count(caller: Caller) -> None:
-    prefix = caller.prefix()
+async def count(caller: Caller, prefix: str = "") -> None:
+    prefix = prefix or caller.prefix()
     began = caller.world.now()
     level = caller.rng.choice((None, None, "all"))
     found = await caller.client.count_keys(prefix, consistency=level, timeout=5 * caller.timeout)
     caller.world.check_count(f"count_keys {prefix} {level}", found, prefix, began)
+
+
+async def come_and_go(caller: Caller) -> None:
+    """Creates random keys in one of four ways, deletes most of the earlier ones, and lists what is left (N3, N4)."""
+    world = caller.world
+    rng = caller.rng
+    client = caller.client
+    new = [world.add_transient(rng.randbytes(8).hex()) for _ in range(rng.choice((1, 4, 16)))]
+    keys = list(dict.fromkeys([*new, rng.choice(world.transient)]))  # A dead key may return.
+    items = {key: world.value() for key in keys}
+    ttl = rng.choice((None, None, 0.05))
+    level = rng.choice((None, "linearizable"))
+    if not ttl:
+        world.lingering += keys
+    with caller.writing(items, "put_many", expires=bool(ttl)):
+        await client.put_many(items, ttl_seconds=ttl, consistency=level, timeout=caller.timeout)
+
+    rng.shuffle(world.lingering)
+    spared = rng.choice((2, 8))
+    doomed = dict.fromkeys(world.lingering[spared:])
+    del world.lingering[spared:]
+    if doomed:
+        with caller.writing(doomed, "delete_many"):
+            await client.delete_many(doomed, timeout=caller.timeout)
+    await rng.choice((scan, scan, iterate, count))(caller, TRANSIENT + rng.choice(("", "", "", "7")))
 
 
 # --- consensus

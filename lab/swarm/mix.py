@@ -29,6 +29,7 @@ READERS: tuple[Family, ...] = (
 STREAMS: Family = (streams.append, streams.write_events, streams.read_events, streams.follow_events, streams.end_stream)
 FEATURES: tuple[Family, ...] = (
     (features.incr, features.lock, arguments.count_privately, arguments.malformed),
+    (keys.come_and_go,),
     (features.transfer, features.transfer_burst),
     (features.large, features.read_immutable, features.put_fresh),
     (features.add_jobs, features.take_jobs, features.work, features.manage_queue, queue_backups.dump_queue),

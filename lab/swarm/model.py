@@ -7,12 +7,15 @@ Values are unique, so a value identifies its write. A write that failed or was c
 from __future__ import annotations
 
 import math
-from bisect import bisect_left
+from bisect import bisect_left, insort
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 
 from lab.swarm.stream_model import StreamModel
+
+TRANSIENT = "fresh:transient:"
+"""The prefix under which random keys come and go."""
 
 
 def label(value: bytes) -> bytes:
@@ -89,6 +92,7 @@ class World:
         fills_up: whether a disk runs low on space.
         reshapes, grows: whether calls may change the cluster's membership, and whether nodes join it.
         timeout, watchdog_s: the timeout that calls pass to the client, and the time after which one counts as hung.
+        transient, lingering: all keys that were ever created under TRANSIENT, in order, and those to be deleted.
         written: the shared keys of the write that began or ended last. Reads favour them, to meet it unfinished.
         increments, increments_tried: acknowledged and attempted increments of the counter.
         jobs_tried, jobs_added, jobs_done: labels of the jobs whose addition began or was acknowledged, and that ran.
@@ -109,6 +113,8 @@ class World:
         self.timeout = 2.0
         self.watchdog_s = 120.0
         self.counts: Counter[str] = Counter()
+        self.transient: list[str] = []
+        self.lingering: list[str] = []
         self.written: list[str] = []
         self.increments = self.increments_tried = 0
         self.jobs_tried: set[bytes] = set()
@@ -130,7 +136,13 @@ class World:
         return b"%d." % self._values_made + b"x" * size
 
     def under(self, prefix: str) -> list[str]:
-        return self.keys[bisect_left(self.keys, prefix) : bisect_left(self.keys, prefix + "~")]
+        keys = self.transient if prefix.startswith(TRANSIENT) else self.keys
+        return keys[bisect_left(keys, prefix) : bisect_left(keys, prefix + "~")]
+
+    def add_transient(self, name: str) -> str:
+        """Returns a new key under TRANSIENT."""
+        insort(self.transient, TRANSIENT + name)
+        return TRANSIENT + name
 
     def begin_write(self, key: str, value: bytes | None, by: str, *, expires: bool = False) -> ModelWrite:
         name = None if value is None else label(value)

@@ -11,12 +11,14 @@ from agi.core.dht.errors import AccessDenied
 from agi.core.dht.membership.bootstrap import Bootstrapper
 from agi.core.dht.node.auth.role_table import RoleTable
 from agi.core.dht.node.garbage import orphan_gc
+from agi.core.dht.protocol.formats.record import FLAGS, TOMBSTONE
 from agi.core.dht.queues import backup
 from agi.core.dht.repair.merkle_index import MerkleIndex
 from agi.core.dht.repair.restore import Restorer
 from agi.core.dht.replica import live_scan
 from agi.core.dht.replica.committer import Committer
 from agi.core.dht.replica.identity import Ledger
+from agi.core.dht.replica.sparse_ranges import SparseRanges
 from agi.core.dht.replica.tallies import Tallies
 from agi.core.dht.transactions.key_locks import KeyLocks
 from agi.core.dht.watch import reassembly
@@ -43,7 +45,10 @@ def parked_while_idle():
 
 def intents_skipped_by_scans():
     """X2: a scan skips a tombstone although it carries a write intent."""
-    return mock.patch.object(live_scan, "HELD", 0)
+    is_dead = live_scan.is_dead_register
+    return mock.patch.object(
+        live_scan, "is_dead_register", lambda record, cutoff_ms: record[FLAGS] & TOMBSTONE or is_dead(record, cutoff_ms)
+    )
 
 
 def denied_lock_counts():
@@ -70,7 +75,13 @@ def stale_tallies():
     return mock.patch.object(Tallies, "_note_write", lambda self, batch: None)
 
 
+def writes_not_listed():
+    """N3: a write into a sparse range does not list its key."""
+    return mock.patch.object(SparseRanges, "touch", lambda self, keys: None)
+
+
 MUTANTS = {
+    writes_not_listed: (keys.come_and_go,),
     stale_tallies: (keys.count, keys.put, keys.delete),
     parked_while_idle: (keys.scan, keys.delete, keys.put),
     intents_skipped_by_scans: (keys.scan, keys.transact),

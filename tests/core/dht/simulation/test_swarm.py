@@ -47,6 +47,19 @@ def test_swarm_seeds_pass(seed):
     assert not report.findings, str(report)
 
 
+@pytest.mark.long
+@pytest.mark.parametrize("seed", range(1, 13))
+def test_scans_match_the_model_while_random_keys_come_and_go(seed):
+    """The seeds have one to six nodes. Dead keys become sparse ranges at once, and these split and get evicted."""
+    small = {
+        "replica.live_scan.DEAD_LEAST": 2,
+        "replica.sparse_ranges.KEYS_MAX": 7,
+        "replica.sparse_ranges.BYTES_MAX": 8000,
+    }
+    report = run_swarm(seed, kinds=[keys.come_and_go], constants=small)
+    assert not report.findings, str(report)
+
+
 @pytest.mark.heavy
 def test_a_seed_replays():
     assert run_swarm(2).hash == run_swarm(2).hash != ""
