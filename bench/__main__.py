@@ -7,6 +7,7 @@ from lab.launcher import Program, launch
 PROGRAMS = {
     "figures": Program("bench.figures", "rerun benchmarks, and write their figures into the manual"),
     "regressions": Program("bench.regressions", "CPU time of ordinary workloads against the last release"),
+    "steady": Program("bench.steady", "whether each feature costs as much after minutes as at the start"),
     "profile": Program("bench.where", "CPU time by part of the code, with py-spy"),
     "throughput": Program("bench.limit", "three nodes beside a minimal program that only replicates"),
     "variations": Program("bench.variations", "gets and puts with a TTL, TLS, a node down and so on"),

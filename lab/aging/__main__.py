@@ -8,8 +8,9 @@ import dataclasses
 import sys
 from collections.abc import Sequence
 
-from lab.aging import real, simulated
+from lab.aging import real, simulated, steady
 from lab.aging.features import FEATURES
+from lab.aging.loads import LOADS
 
 
 def say(line: str) -> None:
@@ -28,6 +29,11 @@ def main(arguments: Sequence[str] | None = None) -> int:
         command.add_argument("--hours", type=float, default=default.hours, help="in virtual time")
         command.add_argument("--features", nargs="+", choices=list(FEATURES), default=list(FEATURES))
         command.add_argument("--seed", type=int, default=1)
+    command = profiles.add_parser("steady", help="simulated nodes with many callers")
+    command.add_argument("--nodes", type=int, default=3)
+    command.add_argument("--iterations", type=int, default=steady.ITERATIONS, help="of each caller, in each window")
+    command.add_argument("--loads", nargs="+", choices=list(LOADS), default=list(LOADS))
+    command.add_argument("--seed", type=int, default=1)
     command = profiles.add_parser("real", help="real nodes under saturating load")
     command.add_argument("--nodes", type=int, default=3)
     command.add_argument("--minutes", type=float, default=40)
@@ -41,6 +47,15 @@ def main(arguments: Sequence[str] | None = None) -> int:
             parser.error(f"--minutes must be positive; got {given.minutes:g}")
         settings = dict(each.partition("=")[::2] for each in given.set)
         findings = asyncio.run(real.age(given.nodes, 60 * given.minutes, given.load, settings, say))
+    elif given.profile == "steady":
+        if given.iterations < 1:
+            parser.error(f"--iterations must be at least 1; got {given.iterations}")
+        findings = []
+        for name in given.loads:
+            costs = steady.records_by_window(name, given.nodes, given.iterations, given.seed)
+            say(f"{name}: " + " -> ".join(f"{cost:,.0f}" for cost in costs) + " records per iteration")
+            if steady.gets_dearer(costs):
+                findings.append(f"steady: {name} reads more and more records")
     else:
         default = simulated.PROFILES[given.profile]
         if given.hours < default.hours:

@@ -11,8 +11,10 @@ from typing import Any
 import pytest
 
 from agi.core.dht import DHTClient, client
-from lab.aging import checks, features
+from agi.core.dht.replica.sparse_ranges import SparseRanges
+from lab.aging import checks, features, steady
 from lab.aging.__main__ import main
+from lab.aging.loads import LOADS
 from lab.aging.simulated import PROFILES, age
 
 BRIEF = dataclasses.replace(PROFILES["script"], hours=12, rest=1)
@@ -36,6 +38,21 @@ LEAVE_NOTHING = {
 def test_store_size_stabilizes_and_ends_up_empty(name: str) -> None:
     findings = age(PROFILES[name], list(features.FEATURES))
     assert not findings, "\n".join(findings)
+
+
+@pytest.mark.long
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize(("name", "nodes"), [*((name, 3) for name in LOADS), ("claims", 5), ("counters", 5)])
+def test_a_steady_load_reads_no_more_records_at_the_end(name: str, nodes: int) -> None:
+    costs = steady.records_by_window(name, nodes)
+    assert not steady.gets_dearer(costs), costs
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("name", ["deleted_keys", "job_graphs"])
+def test_scans_that_skip_nothing_are_found(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(SparseRanges, "cover", lambda *_: None)
+    assert steady.gets_dearer(steady.records_by_window(name))
 
 
 def test_leaks_of_records_and_memory_are_found(monkeypatch: pytest.MonkeyPatch) -> None:
