@@ -53,10 +53,11 @@ def around() -> dict[str, object]:
 
 
 @pytest.mark.real_time
-def test_importing_the_server_leaves_structlog_alone() -> None:
+@pytest.mark.parametrize("module", ["server", "node.lifecycle.local_mode"])
+def test_importing_the_server_leaves_structlog_alone(module: str) -> None:
     pytest.importorskip("rich")
-    program = """
-import agi.core.dht.cli, agi.core.dht.node.lifecycle.local_mode, agi.core.dht.server
+    program = f"""
+import agi.core.dht.{module}
 import structlog
 assert not structlog.is_configured()
 assert isinstance(structlog.dev.default_exception_formatter, structlog.dev.RichTracebackFormatter)

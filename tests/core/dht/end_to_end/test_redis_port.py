@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import contextlib
-import itertools
 import os
 import signal
 import socket
 import subprocess
 import sys
-import threading
+import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -23,9 +22,13 @@ from redis.backoff import ConstantBackoff, NoBackoff
 from redis.retry import Retry
 from waiting import HANG_S, blocking_until
 
+from agi.core.dht import DHTClient
+from agi.core.dht.client.extension import core_of
 from agi.core.dht.errors import NotReady
 from agi.core.dht.local import ClusterOfThreads, LocalCluster
-from agi.core.dht.protocol.access import USER, Principal
+from agi.core.dht.protocol.access import PUBLISH, USER, Principal
+from agi.core.dht.redis.engine.pubsub import packed
+from agi.core.dht.redis.engine.starved_reads import PAUSE_S, StarvedReads
 from agi.core.dht.redis.resp.parser import HTTP_ANSWER, TLS_ANSWER
 from agi.core.dht.security.authority import authority_for_users
 
@@ -183,37 +186,22 @@ def test_clients_with_several_addresses_survive_the_loss_of_their_node(monkeypat
         assert len({node.port for node in sharded.get_nodes()} - {ports[0]}) == 3
 
 
-def test_a_read_pauses_the_busy_writers_of_another_port_and_user(tmp_path: Path) -> None:
-    certs = tmp_path / "certs"
-    settings = {"redis.port": "0", "security.certs": str(certs)}
-    keys = [f"{kind}:{number}" for number in range(16) for kind in ("first", "second")]
-    is_done = threading.Event()
-    with (
-        LocalCluster(4, storage="memory", settings=settings, identity=certs / "admin.pem") as cluster,
-        contextlib.ExitStack() as stack,
-    ):
-
-        def client(node: int, role: str) -> redis.Redis:
-            pem = str(Certificates(certs).make(f"a-{role}", role))
-            tls = {"ssl_ca_certs": str(certs / "ca.crt"), "ssl_certfile": pem, "ssl_keyfile": pem}
-            options = {"ssl": True, "ssl_check_hostname": False, "socket_timeout": WAIT_S, "retry": PATIENT}
-            return stack.enter_context(redis.Redis(port=port_of(cluster, node), **options, **tls))
-
-        def write(first: str, second: str) -> None:
-            for count in itertools.takewhile(lambda _: not is_done.is_set(), itertools.count(1)):
-                writer.set(first, count)
-                writer.set(second, count)
-
-        reader = client(0, "reader")
-        writer = client(1, "writer")
-        writing = stack.enter_context(ThreadPoolExecutor(len(keys))).map(write, keys[::2], keys[1::2])
-        stack.callback(is_done.set)
-        blocking_until(lambda: all(map(reader.get, keys)))
-        for _ in range(10):
-            counts = [int(value) for value in reader.mget(keys)]
-            assert {first - second for first, second in zip(counts[::2], counts[1::2], strict=True)} <= {0, 1}
-        is_done.set()
-        list(writing)
+async def test_a_port_pauses_its_writes_for_the_read_of_another(cluster: ClusterOfThreads) -> None:
+    node_id = cluster._cluster.node(0).announced["node_id"]
+    async with DHTClient() as client:
+        await client.connect(cluster.addresses)
+        reads = StarvedReads(mock.AsyncMock(return_value=client), node_id)
+        with redis.Redis(port=port_of(cluster, 1), retry=PATIENT, socket_timeout=WAIT_S) as there:
+            subscriber = there.pubsub()
+            subscriber.subscribe("after the notice")
+            assert subscriber.get_message(timeout=WAIT_S)
+            there.set("busy", "old")
+            began = time.monotonic()
+            async with reads.pause_writes(["busy"]):
+                await core_of(client).live().query(node_id, PUBLISH, packed("", b"after the notice", b""), WAIT_S)
+                assert subscriber.get_message(timeout=WAIT_S)
+                there.set("busy", "new")
+                assert time.monotonic() - began >= PAUSE_S * 0.9
 
 
 def test_certificates_and_passwords_grant_users_their_permissions(tmp_path: Path) -> None:
