@@ -41,7 +41,7 @@ def test_a_write_does_not_visit_a_thousand_unrelated_collections() -> None:
             return super().startswith(prefix, *span)
 
     compared: list[bytes] = []
-    indexes = Indexes("n1", mock.Mock(), mock.Mock(), lambda work, _: work.close(), 1 << 30)
+    indexes = Indexes("n1", mock.Mock(), mock.Mock(), lambda work, _: work.close(), 1 << 30, mock.Mock())
     for number in range(1000):
         indexes._get_or_create(manager.IndexId(b"user%d:" % number, 2, "cosine"))
     indexes.changed({Key(b"user500x"): b"", Key(b"zebra"): b""})
@@ -60,7 +60,9 @@ def test_write_refused_by_a_full_disk_changes_no_index() -> None:
         with mock.patch("agi.core.dht.replica.committer.GROUP_BYTES_MAX", 4096):
             replica = Replica(store, HLC(), clock, Metrics(), max_clock_skew_ms=5000)
         tasks: list[asyncio.Task[None]] = []
-        kept = Indexes("n1", replica, clock, lambda work, _: tasks.append(asyncio.ensure_future(work)), 1 << 30)
+        kept = Indexes(
+            "n1", replica, clock, lambda work, _: tasks.append(asyncio.ensure_future(work)), 1 << 30, mock.Mock()
+        )
         now = clock.wall_ms()
 
         async def write(records: dict[bytes, bytes]) -> object:
@@ -138,7 +140,9 @@ def test_a_new_index_answers_only_once_it_has_every_acknowledged_write(monkeypat
         syncing = write(keys[6])
         await asyncio.sleep(0.1)
         waiting = write(keys[7])
-        kept = Indexes("n1", replica, clock, lambda work, _: tasks.append(asyncio.ensure_future(work)), 1 << 30)
+        kept = Indexes(
+            "n1", replica, clock, lambda work, _: tasks.append(asyncio.ensure_future(work)), 1 << 30, mock.Mock()
+        )
         await kept.propose(msgspec.structs.replace(asked, limit=0))
         assert await asyncio.gather(syncing, waiting) == [None, None]
         assert await found(kept) == keys
@@ -154,7 +158,7 @@ def test_a_new_index_answers_only_once_it_has_every_acknowledged_write(monkeypat
 async def test_empty_index_of_a_redefined_collection_is_evicted() -> None:
     """Otherwise it would count each item of the new collection as skipped."""
     clock = mock.Mock()
-    indexes = Indexes("n1", mock.Mock(), clock, lambda work, _: work.close(), 1 << 30)
+    indexes = Indexes("n1", mock.Mock(), clock, lambda work, _: work.close(), 1 << 30, mock.Mock())
     for now, prefix, dims in ((0.0, b"other:", 2), (0.0, b"notes:", 2), (0.1, b"notes:", 3)):
         clock.monotonic.return_value = now
         kept = indexes._get_or_create(manager.IndexId(prefix, dims, "cosine"))
@@ -168,7 +172,7 @@ async def test_empty_index_of_a_redefined_collection_is_evicted() -> None:
 
 def test_a_busy_node_does_not_visit_every_index_at_every_tick() -> None:
     clock = mock.Mock(monotonic=lambda: 0.0)
-    indexes = Indexes("n1", mock.Mock(), clock, lambda work, _: work.close(), 1 << 30)
+    indexes = Indexes("n1", mock.Mock(), clock, lambda work, _: work.close(), 1 << 30, mock.Mock())
     indexes._get_or_create(manager.IndexId(b"notes:", 2, "cosine"))
 
     with mock.patch.object(indexes, "_shrink") as visit:

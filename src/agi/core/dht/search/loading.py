@@ -30,6 +30,8 @@ RANDOM_READ_COST = 8 * 1024
 """What a random read costs in addition, in the same unit."""
 
 PageDone: TypeAlias = Callable[[Page, WireError | None], None]
+ReadLivePage: TypeAlias = Callable[[bytes, bytes, int, int, int], Awaitable[Page]]
+"""Takes a start and end key, limits in keys and bytes, and the time, and skips dead records (replica/live_scan.py)."""
 Pages: TypeAlias = AsyncGenerator[tuple[dict[bytes, bytes], bool]]
 """Pages of records by key, each with whether it is the last."""
 
@@ -68,11 +70,13 @@ async def records_under(replica: ScannedReplica, prefix: bytes) -> Pages:
                 return
 
 
-async def next_records(replica: ScannedReplica, start: bytes, end: bytes) -> tuple[dict[bytes, bytes], bytes]:
-    """Returns the first page of records in a key range, and the key at which the next page starts (empty after the last
-    page). Raises StorageError or a subclass."""
-    page = await _page(partial(replica.scan, start, end, HITS_MAX, BATCH_BYTES_MAX))
-    return dict(page.items), b"" if page.complete or not page.items else page.items[-1][0] + b"\0"
+async def next_records(
+    live_page: ReadLivePage, start: bytes, end: bytes, now_ms: int
+) -> tuple[dict[bytes, bytes], bytes]:
+    """Returns the first page of records in a key range, without most dead ones, and the key at which the next page
+    starts (empty after the last page). Raises StorageError or a subclass."""
+    page = await live_page(start, end, HITS_MAX, BATCH_BYTES_MAX, now_ms)
+    return dict(page.items), page.next
 
 
 async def _in_token_order(replica: ScannedReplica, prefix: bytes, start: bytes) -> Pages:
