@@ -156,6 +156,29 @@ async def barriers(client: DHTClient, name: str) -> None:
     await asyncio.gather(*(client.all_gather(name, b"x", rank=rank, size=2) for rank in range(2)))
 
 
+# --- streams
+
+
+@load()
+async def streams(client: DHTClient, name: str) -> None:
+    """Writes and follows a stream of its own, and appends to one that all callers share."""
+    stream = client.stream(name)
+
+    async def write() -> None:
+        async with stream.writer("model") as writer:
+            for _ in range(10):
+                await writer.write(bytes(300))
+        await stream.close()
+
+    async def follow() -> None:
+        async for _ in stream.follow():
+            pass
+
+    await asyncio.gather(write(), follow())
+    await client.stream("shared", max_length=1000).append(bytes(300))
+    await stream.delete()
+
+
 # --- queues
 
 
