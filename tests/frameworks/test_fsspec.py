@@ -28,6 +28,7 @@ from unittest import mock
 import fsspec
 import numpy
 import pytest
+from fsspec.implementations.dirfs import DirFileSystem
 from fsspec.implementations.local import LocalFileSystem
 from waiting import HANG_S
 
@@ -1390,3 +1391,42 @@ def test_a_signal_handler_neither_ends_a_file_early_nor_skips_a_window(fs, prefi
             if not reached:
                 break
     assert point > 0
+
+
+@pytest.mark.parametrize(
+    "name", ["../bob/notes", "own/../../bob/notes", "/../bob//notes", "../bob", "../*/notes", ".."]
+)
+def test_a_name_cannot_leave_the_root_of_a_mapper_or_directory(fs, name, tmp_path):
+    files = {"users/ann/own/notes": b"ann", "users/bob/notes": b"bob"}
+    fs.pipe(files)
+    local = tmp_path / "local"
+    local.write_bytes(b"local")
+    home = DirFileSystem("users/ann", fs)
+    mapper = fsspec.FSMap("users/ann", fs)
+    of_name = "cat cat_file info ls find glob du size open touch mkdir makedirs rmdir rm rm_file isfile isdir exists"
+    calls = [(getattr(home, method), name) for method in of_name.split()]
+    calls += [(home.pipe, name, b""), (home.pipe_file, name, b""), (home.open, name, "wb"), (home.rm, name, True)]
+    calls += [(method, name, str(local)) for method in (home.get, home.get_file)]
+    calls += [(method, str(local), name) for method in (home.put, home.put_file)]
+    for method in home.copy, home.cp_file, home.mv:
+        calls += [(method, name, "taken"), (method, "own/notes", name)]
+    calls += [(mapper.__getitem__, name), (mapper.__contains__, name), (mapper.__setitem__, name, b"")]
+    calls += [(mapper.getitems, [name]), (mapper.setitems, {name: b""}), (mapper.delitems, [name])]
+    calls += [(mapper.__delitem__, name), (fs.cat_ranges, [f"users/ann/{name}"], [0], [1], None, None, "raise")]
+    for call, *arguments in calls:
+        with pytest.raises(ValueError, match=r"'\.\.' part"):
+            call(*arguments)
+    assert fs.cat(fs.find("")) == files
+    assert local.read_bytes() == b"local"
+
+
+def test_two_dots_are_fine_within_a_name_and_in_a_local_path(fs, tmp_path, monkeypatch):
+    (tmp_path / "here").mkdir()
+    (tmp_path / "data").mkdir()
+    (tmp_path / "data/..a..").write_bytes(b"a")
+    monkeypatch.chdir(tmp_path / "here")
+    fs.put("../data", "./tree", recursive=True)
+    fs.put("../data/..a..", "single/")
+    fs.get("tree", "../copy", recursive=True)
+    assert fs.find("") == ["single/..a..", "tree/..a.."]
+    assert (tmp_path / "copy/..a..").read_bytes() == b"a"

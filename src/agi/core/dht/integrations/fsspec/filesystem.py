@@ -118,6 +118,7 @@ class DHTFileSystem(AsyncFileSystem):
       saved again or removed after it was opened. That check costs each `open` one read.
     - Processes that download to one cache directory at once each read the whole file.
     - Mode "xb" raises FileExistsError for an existing file, and `rm` raises FileNotFoundError for a missing path.
+    - A path with a `..` part raises ValueError, so no name leaves the root of a mapper or `DirFileSystem`.
     - A range beyond the end of a file returns no bytes.
     - A directory that `mkdir`, `fsspec.open` or a copy has created stays when it is empty.
 
@@ -227,7 +228,11 @@ class DHTFileSystem(AsyncFileSystem):
     def _strip_protocol(cls, path: Any) -> Any:
         if isinstance(path, list):
             return [cls._strip_protocol(each) for each in path]
-        return normalize_path(super()._strip_protocol(path))
+        stripped = super()._strip_protocol(path)
+        # A mapper or DirFileSystem joins any name to its root, because it guards only a local disk against "..".
+        if ".." in stripped.split("/"):
+            raise ValueError(f"a dht:// path must not have a '..' part; got {stripped!r:.200}")
+        return normalize_path(stripped)
 
     # --- transactions
 
