@@ -9,12 +9,14 @@ from unittest import mock
 
 import pytest
 
-from agi.core.dht.client.ranks.environment import Rank, rank_of
+from agi.core.dht.client.ranks.environment import Rank, rank_of, spanning_advice
 from agi.core.dht.errors import InvalidRequest
 
 SLURM = "SLURM_PROCID=1 SLURM_NTASKS=2 SLURM_JOB_ID=7 SLURM_STEP_ID=0"
 TORCH = "RANK={rank} WORLD_SIZE=2"
 PMI = "PMI_RANK={rank} PMI_SIZE=2"
+RAY = f"{TORCH} LOCAL_WORLD_SIZE=1 MASTER_ADDR=n MASTER_PORT={{job}}"
+TASK = "SLURM_JOB_ID=7 SLURM_PROCID=0 SLURM_NTASKS=1"
 LAUNCHES = [
     "SLURM_PROCID={rank} SLURM_NTASKS=2 SLURM_JOB_ID={job} SLURM_STEP_ID=0",
     "SLURM_PROCID={rank} SLURM_NTASKS=2 SLURM_JOB_ID=7 SLURM_STEP_ID={job}",
@@ -34,11 +36,22 @@ LAUNCHES = [
     f"{TORCH} LOCAL_WORLD_SIZE=2 MASTER_ADDR=localhost MASTER_PORT=29500 HOST=h{{job}}",
     f"{TORCH} LOCAL_SIZE=2 CROSS_RANK=0 MASTER_ADDR=127.0.0.1 MASTER_PORT=29500 HOST=h{{job}}",
     f"{TORCH} LOCAL_SIZE=2 CROSS_RANK=0 SLURM_JOB_ID={{job}} SLURM_PROCID=0 SLURM_NTASKS=1",
+    f"{TORCH} TORCHELASTIC_RUN_ID={{job}} {TASK} SLURM_STEP_ID={{rank}}",
+    f"{PMI} PMI_JOBID={{job}} {TASK} SLURM_STEP_ID={{rank}}",
+    f"{RAY} {TASK} SLURM_STEP_ID={{rank}}",
+    f"{RAY} RAY_RAYLET_PID=9{{rank}} SLURM_JOB_ID=7 SLURM_STEP_ID=0 SLURM_PROCID=0 SLURM_NTASKS=2",
+    f"{RAY} MASTER_PORT=29500 SLURM_JOB_ID=7 SLURM_STEP_ID={{job}} SLURM_PROCID={{rank}} SLURM_NTASKS=2",
 ]
 """The variables of the ranks 0 and 1 of two jobs. Only the first host has those after `{first}`."""
 SCRIPTS = [
     "SLURM_JOB_ID={job} SLURM_PROCID=0",
-    "SLURM_JOB_ID={job} SLURM_PROCID=0 SLURM_NTASKS=1 SLURM_STEP_ID={rank}",
+    f"{TASK} SLURM_STEP_ID={{job}}",
+    f"{TASK} SLURM_STEP_ID={{job}} {TORCH}",
+    f"{TASK} SLURM_STEP_ID=0 FLUX_JOB_ID={{job}}",
+    f"{TASK} SLURM_JOB_ID={{job}} SLURM_ARRAY_JOB_ID=1",
+    f"{TASK} SLURM_STEP_ID=0 {TORCH} OMPI_COMM_WORLD_RANK=0 OMPI_COMM_WORLD_SIZE=1 PMIX_NAMESPACE={{job}}",
+    "PBS_JOBID=7[{job}].server",
+    "PBS_JOBID=7 PALS_RANKID={rank} PALS_APID={job}",
     "PBS_JOBID={job}.server",
     "FLUX_ENCLOSING_ID={job} SLURM_JOB_ID=7",
     "LSB_JOBID={job} LSB_JOBINDEX=0",
@@ -81,7 +94,7 @@ def test_the_ranks_of_a_job_share_an_id_that_no_other_job_has(variables):
     for job, rank in itertools.product(ids, range(2)):
         environ = environment(variables, job=job, rank=rank)
         with mock.patch("socket.gethostname", return_value=environ.get("HOST", "h")):
-            ids[job].add(rank_of(rank, 2, environ).job)
+            ids[job] |= {rank_of(rank, size, environ).job for size in (2, 3, 1000)}
             if variables in LAUNCHES:
                 ids[job].add(rank_of(None, None, environ).job)
             assert rank_of(rank, 2, environ).may_span_jobs
@@ -114,17 +127,65 @@ def test_a_launcher_without_an_id_is_refused_unless_its_rank_is_alone(variables,
         "JOB_ID={job} SGE_TASK_ID={rank}",
     ],
 )
-def test_in_an_array_a_larger_size_is_refused_with_a_working_value_for_each_reading(variables):
-    of_array, of_element = set(), set()
+def test_the_elements_of_an_array_are_told_a_value_that_they_share(variables):
+    own, shared = set(), set()
     for job, element in itertools.product((7, 8), (1, 2)):
         environ = environment(variables, job=job, rank=element)
-        with pytest.raises(InvalidRequest) as refusal:
-            rank_of(0, 2, environ)
-        settings = [word.removesuffix(".") for word in str(refusal.value).split() if word.startswith("AGI_DHT_JOB=")]
-        for setting, values in zip(settings, (of_array, of_element), strict=True):
-            values.add(subprocess.check_output(["sh", "-c", f"{setting}; echo $AGI_DHT_JOB"], env=environ, text=True))
-    assert of_array == {"7\n", "8\n"}
-    assert len(of_element) == 4
+        own.add(rank_of(0, 2, environ).job)
+        shared.update(advised_values(environ))
+    assert shared == {"7", "8"}
+    assert len(own) == 4
+
+
+@pytest.mark.posix
+@pytest.mark.real_time
+@pytest.mark.parametrize(
+    ("variables", "expected"),
+    [(SLURM, ["7"]), (f"{SLURM} SLURM_ARRAY_JOB_ID=5", ["7", "5"]), ("PBS_JOBID=7 PALS_APID=1", ["7"]), (TASK, [])],
+)
+def test_a_launch_is_told_the_value_of_each_wider_job(variables, expected):
+    assert advised_values(environment(variables)) == expected
+
+
+def advised_values(environ):
+    words = spanning_advice(rank_of(0, 2, environ).job, environ).split()
+    settings = [word.removesuffix(".") for word in words if word.startswith("AGI_DHT_JOB=")]
+    commands = [["sh", "-c", f"{setting}; printf $AGI_DHT_JOB"] for setting in settings]
+    return [subprocess.check_output(command, env=environ, text=True) for command in commands]
+
+
+TORCHRUN = "RANK=0 WORLD_SIZE=8 LOCAL_WORLD_SIZE=8 MASTER_PORT=1 TORCHELASTIC_RUN_ID=none TORCHELASTIC_ERROR_FILE=a"
+OPEN_MPI = "OMPI_COMM_WORLD_RANK=0 OMPI_COMM_WORLD_SIZE=8 PMIX_NAMESPACE=a"
+DEEPSPEED = "RANK=0 WORLD_SIZE=8 CROSS_RANK=0 MASTER_PORT=1"
+BY_HAND = "RANK=0 WORLD_SIZE=8 LOCAL_WORLD_SIZE=8 MASTER_PORT=1"
+OF_TASK = "1 2 7.0"
+
+
+@pytest.mark.linux
+@pytest.mark.real_time
+@pytest.mark.parametrize(
+    ("at_start", "set_later", "parent", "expected"),
+    [
+        (TORCHRUN, "", "sh", OF_TASK),
+        (TORCHRUN, "RANK=1 WORLD_SIZE=2", "sh", OF_TASK),
+        (f"{OPEN_MPI} {DEEPSPEED}", "", "sh", OF_TASK),
+        (f"{BY_HAND} RAY_RAYLET_PID=9", "", "sh", OF_TASK),
+        ("PMI_RANK=0 PMI_SIZE=8 PMI_JOBID=6.0 PALS_APID=a FLUX_JOB_ID=f", "", "sh", OF_TASK),
+        (TORCHRUN, "TORCHELASTIC_ERROR_FILE=b", "sh", "0 8 "),
+        (DEEPSPEED, "", "deepspeed.launcher.launch", "0 8 "),
+        (f"{TORCHRUN} {OPEN_MPI}", "PMIX_NAMESPACE=b", "sh", "0 8 7.b"),
+        ("", TORCHRUN, "sh", "0 8 "),
+        (BY_HAND, "", "sh", "the environment must give one rank and size"),
+    ],
+)
+def test_only_a_launcher_inside_the_slurm_task_counts(at_start, set_later, parent, expected):
+    rank = f"""import os, {rank_of.__module__} as e
+try: print(*e.rank_of(None, None, os.environ))
+except e.InvalidRequest as error: print(error)"""
+    task = f'{set_later} {sys.executable} -c "$PROGRAM"; true'
+    command = ["/bin/sh", "-c", f"SLURM_TASK_PID=$$ exec /bin/sh -c '{task}' {parent}"]
+    environ = environment(f"{SLURM} {at_start}") | {"PROGRAM": rank}
+    assert subprocess.check_output(command, env=environ, text=True).startswith(expected)
 
 
 @pytest.mark.linux

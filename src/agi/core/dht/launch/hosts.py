@@ -15,6 +15,7 @@ from agi.core.dht.launch import slurm
 from agi.core.dht.launch.messages import MEMBER, NEIGHBOURS, LaunchCommand, Seat
 from agi.core.dht.launch.placement import balanced_zones, choose_hosts
 from agi.core.dht.launch.stored import StoredCluster
+from agi.core.dht.runtime.inherited_variables import without_inherited
 
 REMOTE_SHELL = "ssh -o BatchMode=yes"
 SHOWN = 4
@@ -56,6 +57,7 @@ def find_places(
 ) -> LaunchPlan:
     """Returns the commands that start `per_host` nodes on up to `max_hosts` hosts of the current Slurm job, or on this
     host outside a job. Raises ConfigError if `srun` is missing, or this process is one of several parallel tasks."""
+    environ = without_inherited(environ)
     _check_started_once(environ)
     number = environ.get("SLURM_JOB_ID")
     if not number:

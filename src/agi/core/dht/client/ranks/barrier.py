@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import logging
 import math
+import os
 import secrets
 from collections.abc import Iterable
 from functools import partial
@@ -16,7 +17,7 @@ from msgspec.structs import replace
 
 from agi.core.dht.client.api.base import KeyValueClient, core_of
 from agi.core.dht.client.core import record_reads
-from agi.core.dht.client.ranks.environment import JOB_VARIABLE, Rank
+from agi.core.dht.client.ranks.environment import Rank, spanning_advice
 from agi.core.dht.client.ranks.patient import KeyFollower, patiently
 from agi.core.dht.client.ranks.tree import (
     Arrival,
@@ -51,11 +52,10 @@ TAKEOVERS_MAX = 3
 SEARCH_S = 2.0
 SEARCH_PARENTS = 64
 """The limits of the search for missing ranks after a timeout."""
-ADVISE_S = 10.0
+ADVISE_S = 8.0
 """How long a rank whose group may span jobs waits at its first step before it says so."""
 ADVISED_RANKS = 4
 """Only this many ranks and the last one say so, because a large job would fill its log."""
-SPANNING_ADVICE = f"If its ranks derive different job ids, set {JOB_VARIABLE} to one value for all"
 
 
 class Barrier:
@@ -122,7 +122,8 @@ class Barrier:
         own = self._rank
         if ADVISED_RANKS <= own.number < own.size - 1:
             return
-        _log.warning("rank %d is waiting at %r in job %r. %s", own.number, self._name, own.job, SPANNING_ADVICE)
+        advice = spanning_advice(own.job, os.environ)
+        _log.warning("rank %d is waiting at %r in job %r. %s", own.number, self._name, own.job, advice)
 
     async def _step(self, value: bytes | None, report_s: float) -> Outcome:
         self._token = self._token or secrets.token_bytes(8)
@@ -257,7 +258,7 @@ class Barrier:
         what = f"{self._name!r} timed out after {seconds:g} s{job}{other_call and f' ({other_call} last)'}"
         if missing:
             more = ", and perhaps more" if parents else ""
-            advice = f". {SPANNING_ADVICE}" if self.may_span_jobs else ""
+            advice = f". {spanning_advice(self._rank.job, os.environ)}" if self.may_span_jobs else ""
             return TimedOut(f"{what}; missing ranks: {as_ranges(missing)}{more}{advice}")
         return TimedOut(f"{what}; {'the cluster is not responding' if parents else 'a rank has left after it arrived'}")
 
