@@ -124,3 +124,17 @@ def test_many_nodes_per_host_need_one_login(tmp_path: Path) -> None:
     said = in_lab(tmp_path, f'{SSHD}agi-dht launch --hosts "n[1]" --rsh "$ssh" --per-host 16 -- true; ! {NODES}')
     assert "16 nodes serve on n1" in said, said
     assert (tmp_path / "n1.log").read_text().count("Accepted") == 1, said
+
+
+def test_the_copy_that_a_job_suggests_works_on_the_login_node(tmp_path: Path) -> None:
+    said = in_lab(
+        tmp_path,
+        f"""
+        agi-dht put greeting hello --connect ./store
+        submit() {{ sbatch -Q -N3 -o out --wrap "agi-dht launch --path $1 -- agi-dht get greeting"; {WAIT}; }}
+        submit store
+        sh -c "$(cut -s -d '`' -f 2 out)"
+        submit store-new
+        cat out""",
+    )
+    assert said.endswith("hello"), said
