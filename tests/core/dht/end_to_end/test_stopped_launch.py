@@ -13,18 +13,23 @@ import subprocess
 import sys
 from functools import partial
 from pathlib import Path
+from unittest import mock
 
 import pytest
-from waiting import HANG_S, until
+from waiting import HANG_S, NEVER_S, until
 
-from agi.core.dht import DHTClient, DHTError, SyncDHTClient
+from agi.core.dht import DHTClient, SyncDHTClient
 from agi.core.dht.backup import reader
 from agi.core.dht.cli.app import main
 from agi.core.dht.errors import ChangeRefused, FolderUnusable, KeyFileUnusable, ReadOnly, StorageCorrupt
 from agi.core.dht.local import LocalCluster, wait_ready
+from agi.core.dht.protocol.formats.record import pack
 from agi.core.dht.replica.identity import stored_cluster
+from agi.core.dht.ring import token_bytes
 from agi.core.dht.ring.topology import Topology
+from agi.core.dht.storage.base import RecordBatch, WalSync
 from agi.core.dht.storage.rocksdb.meta import StoredMetadata
+from agi.core.dht.storage.rocksdb.store import RocksStore
 from agi.core.dht.storage.rocksdb.wal_check import wal_files
 
 pytestmark = [pytest.mark.heavy, pytest.mark.linux]
@@ -290,8 +295,73 @@ def test_a_reader_never_sees_the_writes_of_a_launch_that_starts_meanwhile(store,
         program = "agi-dht delete --prefix k && agi-dht put large new && agi-dht compact"
         done = run(store.parent, "agi-dht", "launch", "--path", "store", "--", "sh", "-c", program)
         assert done.returncode == 0, done.stdout
-        with pytest.raises(DHTError, match="was started") if files_max else contextlib.nullcontext():
+        with pytest.raises(FolderUnusable, match="was started") if files_max else contextlib.nullcontext():
             assert len(list(client.iterate("k"))) == 500
+
+
+READS = {
+    "get": lambda client: client.get("k1"),
+    "linearizable": lambda client: client.get("k1", consistency="LINEARIZABLE"),
+    "exists": lambda client: client.exists("k1"),
+    "scan": lambda client: client.scan("k"),
+    "count": lambda client: client.count_keys("k"),
+    "transact": lambda client: client.transact(lambda tx: tx.get("k1")),
+    "wait_for": lambda client: client.wait_for("k1"),
+    "result": lambda client: client.queue("jobs").handle(key="only").result(),
+    "join": lambda client: client.queue("jobs").join(),
+}
+SUBSCRIPTIONS = {
+    "watch": lambda client: client.watch("k1").next(),
+    "search": lambda client: client.collection("items").search([1, 0]),
+}
+
+
+@pytest.mark.parametrize("name", READS | SUBSCRIPTIONS)
+def test_a_reader_whose_files_a_launch_has_deleted_is_not_merely_unavailable(store, name, monkeypatch):
+    with SyncDHTClient.open(store, read_only=True, timeout=NEVER_S) as client:
+        monkeypatch.setattr(reader, "get", mock.Mock(side_effect=StorageCorrupt("a table is missing")))
+        wal_files(store / "dht-0")[-1].unlink()
+        for _ in range(2):
+            with pytest.raises(FolderUnusable, match="open it again"):
+                (READS | SUBSCRIPTIONS)[name](client)
+
+
+@pytest.mark.parametrize("name", READS)
+def test_nor_is_a_damaged_record_and_the_others_stay_readable(store, name):
+    with SyncDHTClient.open(store, read_only=True, timeout=NEVER_S) as client:
+        with mock.patch.object(reader, "get", side_effect=StorageCorrupt("bad block")), pytest.raises(StorageCorrupt):
+            READS[name](client)
+        assert client.get("k2") == b"2"
+
+
+async def add_tables(directory, count):
+    """Adds this many tables of records, and as many of their key index."""
+    for number in range(count):
+        rocks = RocksStore(directory, token_bytes("xxh3"), wal_sync=WalSync.NONE)
+        await rocks.open()
+        key = b"k%d!" % number
+        rocks.write(RecordBatch({key: pack(key, b"", 1, 1)}, [key]))
+        await rocks.close()
+
+
+def open_files(path):
+    return sum(file.resolve().is_relative_to(path) for file in Path("/proc/self/fd").iterdir())
+
+
+@pytest.mark.parametrize(("limit", "fits"), [(80, True), (79, False)])
+def test_a_listing_opens_each_database_once_even_if_their_tables_exceed_the_file_limit(
+    store, limit, fits, monkeypatch, caplog
+):
+    for directory in store.glob("dht-?"):
+        asyncio.run(add_tables(directory, 5))
+        assert len([*directory.glob("*.sst")]) > 10
+    monkeypatch.setattr(reader.system, "file_limit", lambda: limit)
+    monkeypatch.setattr(reader, "Engine", mock.Mock(wraps=reader.Engine))
+    with SyncDHTClient.open(store, read_only=True, timeout=HANG_S) as client:
+        assert {entry.key for entry in client.iterate("k4")} >= {"k4", "k4!", "k499"}
+        assert open_files(store) <= limit * 3 // 4
+    assert (reader.Engine.call_count == 5) == fits
+    assert ("ulimit" not in caplog.text) == fits
 
 
 def test_a_closed_local_store_can_be_restored_but_not_an_open_one(tmp_path, capfd):
@@ -334,3 +404,22 @@ def test_a_store_that_does_not_suit_the_hosts_names_a_command_that_copies_it(sou
     assert copied.returncode == 0, copied.stdout
     assert len(list((tmp_path / "store-new").glob("dht-*"))) == 2
     assert contents(tmp_path / "store-new")["k7"] == b"7"
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("options", "variables"),
+    [
+        ("--set dht.replication.factor=2 --set cluster.name=lab --open", {"DHT_RING_VIRTUAL_NODES": "8"}),
+        ("--certs certs --set storage.key_file=key", {}),
+    ],
+)
+def test_the_launch_accepts_that_copy_even_if_another_shell_has_made_it(options, variables, tmp_path):
+    run(tmp_path, "agi-dht", "put", "k7", "seven", "--connect", "./store")
+    run(tmp_path, "agi-dht", "key-file", "key")
+    launch = "agi-dht", "launch", "--per-host", "2", *options.split(), "--path"
+    (command,) = re.findall(r"`(.*)`", run(tmp_path, *launch, "store", "--", "true", **variables).stdout)
+    copied = run(tmp_path, "sh", "-c", command)
+    assert copied.returncode == 0, copied.stdout
+    again = run(tmp_path, *launch, "store-new", "--", "agi-dht", "get", "k7", **variables)
+    assert again.stdout.endswith("seven"), again.stdout

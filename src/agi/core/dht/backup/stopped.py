@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import xxhash
@@ -29,13 +29,19 @@ from agi.core.dht.storage.rocksdb.wal_check import wal_files
 
 
 class StoppedStore:
-    """The directories below `path`, or that directory itself if it has a store."""
+    """The directories below `path`, or that directory itself if it has a store.
 
-    def __init__(self, path: Path) -> None:
+    Args:
+        on_outdated: called if a read fails because a node has used the directories since they were opened.
+    """
+
+    def __init__(self, path: Path, on_outdated: Callable[[FolderUnusable], None] = lambda error: None) -> None:
         self._path = path
+        self._on_outdated = on_outdated
         root = path.resolve()  # All files must be of one version, even if a symbolic link is switched meanwhile.
         self._directories = [root] if has_store(root) else launched_nodes(root)
         self._states: dict[Path, object] = {}
+        self._databases: OpenDatabases | None = None
 
     def check_stopped(self) -> None:
         """Raises FolderUnusable if a node has one of the directories open. Blocks until the leases of crashed hosts
@@ -63,6 +69,11 @@ class StoppedStore:
                 self._check_unchanged(directory)
             yield snapshot
 
+    @property
+    def lacks_open_files(self) -> bool:
+        """Whether the open directories have to take turns, which makes reads in key order very slow."""
+        return self._databases is not None and self._databases.has_closed_any
+
     @contextlib.contextmanager
     def explaining_errors(self) -> Iterator[None]:
         """A node that has started meanwhile deletes files, which would otherwise be reported as damage."""
@@ -75,10 +86,14 @@ class StoppedStore:
 
     def _check_unchanged(self, directory: Path) -> None:
         if _state_of(directory) != self._states[directory]:
-            raise FolderUnusable(f"{self._path} was started or changed while it was being read: open it again")
+            error = FolderUnusable(f"{self._path} was started or changed while it was being read: open it again")
+            self._on_outdated(error)
+            raise error
 
     def _open_snapshot(self, cleanup: contextlib.ExitStack) -> OpenSnapshot:
-        databases = OpenDatabases(len(self._directories), after_crash=True, on_open=self._check_unchanged)
+        databases = self._databases = OpenDatabases(
+            len(self._directories), after_crash=True, on_open=self._check_unchanged
+        )
         found: dict[Path, tuple[CheckpointReader, StoppedNode]] = {}
         damaged: dict[str, str] = {}
         for directory in self._directories:

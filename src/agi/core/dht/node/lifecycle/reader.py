@@ -8,12 +8,14 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import math
 import os
 import random
 from collections.abc import Callable
 from pathlib import Path
 
+from agi.core.dht import system
 from agi.core.dht.config import Config, load_config
 from agi.core.dht.errors import FolderUnusable
 from agi.core.dht.node.node import ClusterNode
@@ -29,6 +31,8 @@ from agi.core.dht.storage.directory_kinds import Purpose, check_directory, is_la
 from agi.core.dht.storage.rocksdb.snapshot import SnapshotStore
 from agi.core.dht.transport.memory import MemoryNetwork, MemoryTransport
 
+_log = logging.getLogger("agi.core.dht.node.lifecycle.reader")
+
 KEY_FILE_VARIABLE = "DHT_STORAGE_KEY_FILE"
 _TIMER_TASK = "tick"
 """The only background task that reads need. The others maintain replicas and reclaim space."""
@@ -40,6 +44,7 @@ class DirectoryReader:
     Attributes:
         wire: the transport on which `address` reaches it.
         stored: returns a key's record to any thread, if the store supports that.
+        on_outdated: called once nothing more can be read, because a launch has deleted the snapshot's files.
     """
 
     address = "unix:reader"
@@ -48,6 +53,7 @@ class DirectoryReader:
         # Neither end can fail alone, so the links never time out.
         self.wire = MemoryTransport(MemoryNetwork(), "localhost", idle_timeout_s=math.inf)
         self.stored: Callable[[bytes], bytes | None] | None = None
+        self.on_outdated: Callable[[FolderUnusable], None] = lambda error: None
         self._cleanup = contextlib.AsyncExitStack()
 
     async def open(self, directory: str) -> None:
@@ -102,9 +108,16 @@ class DirectoryReader:
         from agi.core.dht.backup.merged_store import MergedStore  # Most readers need neither.
         from agi.core.dht.backup.stopped import StoppedStore
 
-        stopped = StoppedStore(Path(directory))
+        stopped = StoppedStore(Path(directory), lambda error: self.on_outdated(error))  # The client sets it later.
         await asyncio.get_running_loop().run_in_executor(NativeExecutor(), stopped.check_stopped)
         snapshot = cleanup.enter_context(stopped.open())
+        if stopped.lacks_open_files:
+            _log.warning(
+                "reads of %s will be slow, because it has too many nodes for the limit of open files: raise "
+                "`ulimit -Hn`, or copy it with `agi-dht restore %s --into NEW`",
+                directory,
+                system.quote(directory),
+            )
         key_files = [expand_home(name) for name in [os.environ.get(KEY_FILE_VARIABLE)] if name and snapshot.encrypted]
         snapshot.unlock(key_files, f"set {KEY_FILE_VARIABLE} to its file")
 

@@ -200,6 +200,7 @@ options_set_paranoid_checks = function("options_set_paranoid_checks", (HANDLE, B
 options_set_skip_stats_update_on_db_open = function("options_set_skip_stats_update_on_db_open", (HANDLE, BOOL), VOID)
 options_set_stats_dump_period_sec = function("options_set_stats_dump_period_sec", (HANDLE, UINT), VOID)
 options_set_stats_persist_period_sec = function("options_set_stats_persist_period_sec", (HANDLE, UINT), VOID)
+options_set_table_cache_numshardbits = function("options_set_table_cache_numshardbits", (HANDLE, INT), VOID)
 options_set_target_file_size_base = function("options_set_target_file_size_base", (HANDLE, UINT64), VOID)
 options_set_universal_compaction_options = function("options_set_universal_compaction_options", (HANDLE, HANDLE), VOID)
 options_set_wal_dir = function("options_set_wal_dir", (HANDLE, STRING), VOID)
