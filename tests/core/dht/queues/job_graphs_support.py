@@ -4,13 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+from functools import partial
 
+import msgspec
 from cluster import LOST, Cluster
 
 from agi.core.dht.queues.records import record_of
 
 DAY_MS = 86_400_000
 LARGE = bytes(70_000)
+FIELDS_OF_0_17 = 15
+FIELDS_OF_0_18 = 20
 
 
 def joining(queue):
@@ -36,6 +40,18 @@ async def leftovers(client):
         or ":~claim:blocked:" in each.key
         or (":~state:" in each.key and record_of(each.value).is_held)
     ]
+
+
+async def drop_fields(client, count, *jobs):
+    """Cuts some records, by default all, to the fields that an earlier release writes."""
+
+    async def overwrite(key, value, tx):
+        tx.put(key, value, keep_ttl=True)
+
+    async for each in client.iterate("queue:"):
+        if ":~state:" in each.key and (not jobs or any(job.id in each.key for job in jobs)):
+            stored = msgspec.msgpack.encode(msgspec.msgpack.decode(each.value)[:count])
+            await client.transact(partial(overwrite, each.key, stored))
 
 
 async def end(queue, handle, outcome):

@@ -1,10 +1,12 @@
-"""Workers of 0.17.0, which know no digests, run the jobs that today's clients submit."""
+"""The last release's workers and scripts, which record no origins, share a campaign with today's."""
 
 from __future__ import annotations
 
+import json
 import os
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 from upgrades.unpacked import package
@@ -13,27 +15,26 @@ from agi.core.dht.local import LocalCluster
 
 pytestmark = pytest.mark.heavy
 
-WORKER = """
-import sys
-from agi.core.dht import SyncDHTClient
-with SyncDHTClient.open(sys.argv[1]) as client:
-    print(client.queue(sys.argv[2]).work(lambda body: body, idle=0.5))
-"""
+PROGRAM = Path(__file__).with_name("mixed_campaign.py")
+JOBS = ["approval", "broken", "finder", "frame", "last", "report"]
 
 
-def test_a_worker_of_0_17_0_runs_a_campaign_that_is_not_refused_afterwards(tmp_path):
-    with LocalCluster(1, tmp_path) as cluster, cluster.client(timeout=30) as client:
-        queue = client.queue("jobs")
+@pytest.mark.parametrize(("script", "worker"), [("old", "old"), ("old", "new"), ("new", "old"), ("new", "new")])
+def test_a_campaign_looks_unchanged_to_both_releases_and_can_be_corrected(script, worker, tmp_path):
+    with LocalCluster(1, tmp_path) as cluster:
 
-        def script():
-            parts = queue.submit_many([b"."] * 20, keys=map(str, range(20)))
-            return queue.submit_many([b"join"] * 20, keys=[f"join {n}" for n in range(20)], after=parts)
+        def run(release, *steps):
+            paths = {"PYTHONPATH": str(package("0.18.0"))} if release == "old" else {}
+            command = sys.executable, PROGRAM, cluster.addresses[0], *steps
+            done = subprocess.run(command, env=os.environ | paths, check=True, stdout=subprocess.PIPE, timeout=120)
+            return json.loads(done.stdout)
 
-        script()
-        command = sys.executable, "-c", WORKER, cluster.addresses[0], "jobs"
-        environment = os.environ | {"PYTHONPATH": str(package("0.17.0"))}
-        assert subprocess.run(
-            command, env=environment, check=True, stdout=subprocess.PIPE, timeout=120
-        ).stdout.split() == [b"40"]
-        assert [each.result(0) for each in script() + script()] == [b"join"] * 40
-        assert queue.status().blocked == 0
+        run(script, "raise")
+        assert run(worker, "work") == [job for job in JOBS if job != "approval"]
+        assert run("new", "raise", "rerun", "work") == []
+        assert run("old", "raise", "rerun", "touch", "work") == []
+        assert run("new", "raise", "rerun", "work") == []
+        run(script, "correct")
+        assert {"frame", "report", "last"} <= {*run(worker, "work")}
+        with cluster.client(timeout=30) as client:
+            assert b"dusk" in client.queue("film").handle(key="last").result(0)

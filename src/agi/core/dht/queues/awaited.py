@@ -56,7 +56,7 @@ class AwaitedJobs:
             return []
         key = keys.gate(record.entry)
         value = (await self._store.get([key]))[key]
-        return [] if value is None else await self.among(gate_of(value).after, limit)
+        return [] if value is None else await self.among(gate_of(value).awaited, limit)
 
     async def among(self, after: Sequence[Dependency], limit: int) -> list[AwaitedJob]:
         """Returns the first of these jobs that are unfinished, and then those whose state is unknown."""

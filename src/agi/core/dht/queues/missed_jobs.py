@@ -51,7 +51,7 @@ class MissedJobs:
             return True
         with contextlib.suppress(InvalidRequest, InvalidKey):  # Foreign data.
             if keys.entry_of_gate(entry.key) is not None:
-                for job in gate_of(entry.value).after:
+                for job in gate_of(entry.value).awaited:
                     self._want(job.record_key)
             elif entry.key.startswith(keys.record("")):
                 if record_of(entry.value).key and (result := result_key_of(entry)) is not None:
@@ -104,7 +104,8 @@ class MissedJobs:
         for entry, record in records:
             if self._reads[entry.key] > ROUNDS:
                 self._note_dumped(entry.key)
-                found.append((entry, f"the job's body or result was missing in {ROUNDS} reads: dump it again"))
+                lacks = f"the body or result of job {record.name} was missing in {ROUNDS} reads: dump it again"
+                found.append((entry, lacks))
             elif (result := result_key_of(entry)) is not None:
                 self._withheld[result] = entry
                 self.results.append(result)

@@ -35,13 +35,13 @@ def describe(error: object, to_text: Callable[[object], str] = repr) -> str:
         return type(error).__name__
 
 
-def log_failure(error: BaseException, job_id: str, queue: str, *, is_final: bool = False) -> DescribedFailure:
+def log_failure(error: BaseException, job_name: str, queue: str, *, is_final: bool = False) -> DescribedFailure:
     """Logs and describes a job's exception, unless that has been done."""
     if isinstance(error, DescribedFailure):
         return error
     failure = DescribedFailure(error, is_final=is_final)
     with contextlib.suppress(Exception, SystemExit):  # The handlers format the exception again.
-        _log.warning("the job %s of %r failed: %s", job_id, queue, str(failure), exc_info=error)
+        _log.warning("the job %s of %r failed: %s", job_name, queue, str(failure), exc_info=error)
     return failure
 
 

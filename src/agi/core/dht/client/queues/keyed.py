@@ -6,10 +6,9 @@ import enum
 from collections.abc import Mapping
 from typing import Literal, TypeAlias
 
-from msgspec.structs import replace
-
 from agi.core.dht.errors import JobChanged
-from agi.core.dht.queues.digests import Inputs, digest_of, is_provisional, provisional
+from agi.core.dht.queues.digests import Inputs, digest_of
+from agi.core.dht.queues.origins import Finding
 from agi.core.dht.queues.records import JobRecord
 
 IfChanged: TypeAlias = Literal["raise", "rerun", "keep"]
@@ -19,6 +18,8 @@ class Verdict(enum.Enum):
     KEEP = enum.auto()
     ADOPT = enum.auto()
     """The stored inputs cannot be compared in full, so the record gets those of the submission."""
+    DOUBT = enum.auto()
+    """The job has started, so the inputs that it has read are checked when it ends."""
     REPLACE = enum.auto()
     REFUSE = enum.auto()
 
@@ -32,36 +33,49 @@ class Comparison:
     Attributes:
         retried: for a job, the entry of the failed or cancelled job whose key it may take over.
         outdated: the entries of stored jobs that have run after failures which no longer stand.
+        findings: for the entry of a stored job, how its present inputs compare with those that it has used.
+        lacks_dependency: whether a job in `after` is known to be missing.
     """
 
     def __init__(self, inputs: Mapping[bytes, Inputs], if_changed: IfChanged, *, retry: bool) -> None:
         self.inputs = inputs
         self._if_changed = if_changed
+        self.reruns = if_changed == "rerun"
         self._retry = retry
         self.retried: dict[bytes, bytes] = {}
         self.outdated: set[bytes] = set()
+        self.findings: dict[bytes, Finding] = {}
+        self.lacks_dependency = False
 
     def verdict(self, job: bytes, old: JobRecord) -> Verdict:
         if old.is_unsuccessful and self.retried.get(job) == old.entry:
             return Verdict.REPLACE
         if (inputs := self.inputs.get(job)) is None or self._if_changed == "keep":
             return Verdict.KEEP
-        if old.inputs == inputs and not self.outdated:  # Most jobs of a second run.
-            return Verdict.KEEP
         if self._has_changed(job, old):
             # With `retry`, a failed dependency may have got a new body, while this job still waits for others.
-            may_replace = self._retry and old.is_gated and not old.attempts and self._has_own_inputs(job, old)
-            return Verdict.REPLACE if may_replace or self._if_changed == "rerun" else Verdict.REFUSE
+            is_unstarted = old.is_gated and (old.earlier is not None or not old.attempts)
+            may_replace = self._retry and is_unstarted and self.has_own_inputs(job, old)
+            return Verdict.REPLACE if may_replace or self.reruns else Verdict.REFUSE
         if old.entry in self.outdated:
-            return Verdict.REPLACE if self._retry or self._if_changed == "rerun" else Verdict.REFUSE
-        return Verdict.ADOPT if old.inputs is None or old.inputs.known != inputs.known else Verdict.KEEP
+            return Verdict.REPLACE if self._retry or self.reruns else Verdict.REFUSE
+        if self.reruns and self.findings.get(old.entry) is Finding.OPEN:
+            return Verdict.REPLACE
+        if self.reruns and old.is_pending and old.stage and old.attempts and not (old.is_doubted or old.earlier):
+            return Verdict.DOUBT
+        if old.inputs is None or (old.inputs.known != inputs.known and not self.lacks_dependency):
+            return Verdict.ADOPT
+        return Verdict.KEEP
 
     def _has_changed(self, job: bytes, old: JobRecord) -> bool:
+        finding = self.findings.get(old.entry)
+        if finding is Finding.CHANGED or (finding is not None and old.state == "done"):
+            return finding is Finding.CHANGED
         return old.inputs is not None and old.inputs.differs_from(self.inputs[job])
 
-    def _has_own_inputs(self, job: bytes, old: JobRecord) -> bool:
+    def has_own_inputs(self, job: bytes, old: JobRecord) -> bool:
         """Returns whether the stored job differs at most in what lies upstream of it."""
-        return old.inputs is not None and not replace(old.inputs, known=b"").differs_from(self.inputs[job])
+        return old.inputs is not None and job in self.inputs and old.inputs.has_own_inputs_of(self.inputs[job])
 
     def digest(self, job: bytes, old: JobRecord | None) -> bytes:
         """Returns the digest of a job that is about to be stored, in place of `old` if there is one."""
@@ -71,12 +85,15 @@ class Comparison:
             return inputs.digest
         if self._if_changed == "keep":
             return old.digest
-        if self._has_changed(job, old):
+        lacked_dependency = old.is_unsuccessful and old.inputs is not None and old.inputs.known != inputs.known
+        if lacked_dependency and not self.lacks_dependency:
+            digest = inputs.digest
+        elif self._has_changed(job, old) and old.inputs != inputs:
             # After a retry with "keep", the old digest stands for another body than the one that it was made from.
             digest = digest_of(old.digest) if inputs.digest.startswith(old.digest) else inputs.digest
         else:
             digest = digest_of(old.digest + old.failures) if old.entry in self.outdated else old.digest
-        return provisional(digest) if is_provisional(old.digest) else digest  # Its dependents must see the change.
+        return digest[: len(old.digest)]  # Only digests of one length are compared.
 
     def refusal(self, queue: str, refused: Mapping[bytes, JobRecord]) -> JobChanged:
         job, old = next(iter(refused.items()))
@@ -90,10 +107,10 @@ class Comparison:
         elif old.inputs.after != inputs.after:
             cause = "has other dependencies"
             hint = ". Their order counts too, so sort inputs that come from a set or a directory listing"
-        elif self._has_changed(job, old):
-            cause = "depends on jobs that have changed"
-        else:
+        elif old.entry in self.outdated and not old.inputs.differs_from(inputs):
             cause = "ran after unsuccessful jobs that were retried since"
+        else:
+            cause = "depends on jobs that have changed"
         others = f", and {len(refused) - 1} more have changed" if len(refused) > 1 else ""
         return JobChanged(
             f"in queue {queue!r:.100}, the job with the key {old.key!r:.100} {cause}{others}. "

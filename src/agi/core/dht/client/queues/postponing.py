@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Set
+
+from msgspec.structs import replace
 
 from agi.core.dht.client.api.transactions import Transaction, put_fresh, widen
 from agi.core.dht.client.queues.attempts import Attempt
-from agi.core.dht.client.queues.handles import JobHandle, dependency_of, digests_of
+from agi.core.dht.client.queues.handles import JobHandle, dependency_of, digests_of, keys_of
 from agi.core.dht.client.queues.record_writes import put_record
 from agi.core.dht.client.queues.submissions import JobOptions, Submitter
 from agi.core.dht.errors import InvalidRequest, JobLost
-from agi.core.dht.queues.gates import Gate
+from agi.core.dht.queues.gates import Dependency, Gate, keys_that_fit
+from agi.core.dht.queues.origins import seen_of
 from agi.core.dht.queues.records import record_of
 
 
@@ -25,9 +29,20 @@ class Postponement:
 
     @classmethod
     async def of(
-        cls, submitter: Submitter, attempt: Attempt, after: list[JobHandle], delay_s: float, *, any_outcome: bool
+        cls,
+        submitter: Submitter,
+        attempt: Attempt,
+        after: list[JobHandle],
+        children: Set[Dependency],
+        delay_s: float,
+        *,
+        any_outcome: bool,
     ) -> Postponement:
-        """Checks the arguments. Raises InvalidRequest, InvalidValue, AccessDenied."""
+        """Checks the arguments. Raises InvalidRequest, InvalidValue, AccessDenied.
+
+        Args:
+            children: the jobs in `after` that the attempt has submitted.
+        """
         try:
             old = await attempt.gate()
         except JobLost:  # `write` finds out why.
@@ -42,7 +57,13 @@ class Postponement:
         options = JobOptions(attempt.job.record.priority, 0, delay_s, after=jobs, digests=digests, tolerated=tolerated)
         options.check_gate_size(len(attempt.job.stored.body))
         await submitter.check_access(options)
-        return cls(submitter, attempt, options.gate(attempt.job.stored.body, old.added + len(new)))
+        after_keys = keys_that_fit([*keys_of(after), *old.after_keys])
+        gate = replace(options.gate(attempt.job.stored.body), added=old.added + len(new), after_keys=after_keys)
+        if attempt.job.key:
+            are_found = old.are_found.ljust(old.added, b"\0") + bytes(job not in children for job, _ in new)
+            seen = None if attempt.origin is None else seen_of(attempt.origin.used)
+            gate = replace(gate, are_found=are_found, seen=seen)
+        return cls(submitter, attempt, gate)
 
     async def write(self, tx: Transaction) -> None:
         """Raises JobCancelled, or JobLost if the job has another outcome or entry."""
@@ -56,7 +77,7 @@ class Postponement:
         if record is not None and record.entry == job.stored.id and record.state == "cancelled":
             raise self._attempt.cancellation()
         if record is None or record.entry != job.stored.id or not record.is_pending:
-            raise JobLost(f"job {job.id} was finished, postponed or replaced by another process")
+            raise JobLost(f"job {job.name} was finished, postponed or replaced by another process")
         put_record(tx, keys, record, record.gated_again(self._entry))
         put_fresh(tx, keys.gate(self._entry), self._gate.encode())
         widen(tx)

@@ -339,7 +339,7 @@ class WorkLoop:
             error = cancellation
             note_traceback(delivery, DescribedFailure(error))
         if timed_out:
-            _log.warning("the job %s of %r exceeded its time limit of %g s", job.id, name, self._time_limit_s)
+            _log.warning("the job %s of %r exceeded its time limit of %g s", job.name, name, self._time_limit_s)
             return f"it exceeded its time limit of {self._time_limit_s:g} s"
         if task.cancelled():
             return "it was cancelled"
@@ -347,7 +347,7 @@ class WorkLoop:
             return None
         if isinstance(error, WrongFunctionKind):
             raise error
-        return log_failure(error, job.id, name)
+        return log_failure(error, job.name, name)
 
     async def _result(self, delivery: Delivery) -> None:
         """Notes a success in the job's own task, because the function's last step may trigger a shutdown."""
@@ -390,7 +390,7 @@ def result_to_store(delivery: Delivery, value: object, codecs: JobCodecs, *, may
         return None
     if delivery.finish_task is not None or not delivery.is_held:
         if value is not None and delivery.attempt is not None:
-            _log.warning("the job %s was finished by done() or fail(), so its return value is not stored", job.id)
+            _log.warning("the job %s was finished by done() or fail(), so its return value is not stored", job.name)
         return None
     try:
         return Result(False) if delivery.attempt is None else codecs.encode_result(value)
@@ -403,4 +403,4 @@ def result_to_store(delivery: Delivery, value: object, codecs: JobCodecs, *, may
         if isinstance(error, OSError | MemoryError):  # These say nothing about the value.
             raise
         # A retry of the job would repeat its effects, and fail in the same way.
-        raise log_failure(error, job.id, delivery.steps.keys.name, is_final=True) from None
+        raise log_failure(error, job.name, delivery.steps.keys.name, is_final=True) from None
