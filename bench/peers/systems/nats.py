@@ -7,7 +7,7 @@ Reads are direct, from any replica, so they may return old values. Servers since
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -28,22 +28,26 @@ class Nats:
     @asynccontextmanager
     async def running(self, directory: Path) -> AsyncIterator[Running]:
         async with Servers(directory) as servers:
-            ports = free_ports(2 * NODES)
-            clients = ports[:NODES]
-            routes = ports[NODES:]
-            for number in range(NODES):
-                config = directory / f"n{number}.conf"
-                config.write_text(_config(number, clients[number], routes[number], routes, directory))
-                await servers.spawn(f"nats-{number}", "nats-server", "-c", config)
-            for number, port in enumerate(clients):
-                await servers.listening(f"nats-{number}", port)
-            port = clients[await _leader(clients)]
-            client = await _connect(port)
+            client = await connect(await start_cluster(servers, _create_bucket))
             try:
                 bucket = await client.jetstream(timeout=CALL_TIMEOUT_S).key_value(BUCKET)
                 yield Running(_calls(bucket), servers.pids)
             finally:
                 await client.close()
+
+
+async def start_cluster(servers: Servers, create_stream: Callable[[Any], Awaitable[str]]) -> int:
+    """Starts the nodes, and returns the port of the one that leads the stream whose name `create_stream` returns."""
+    ports = free_ports(2 * NODES)
+    clients = ports[:NODES]
+    routes = ports[NODES:]
+    for number in range(NODES):
+        config = servers.folder / f"n{number}.conf"
+        config.write_text(_config(number, clients[number], routes[number], routes, servers.folder))
+        await servers.spawn(f"nats-{number}", "nats-server", "-c", config)
+    for number, port in enumerate(clients):
+        await servers.listening(f"nats-{number}", port)
+    return clients[await _leader(clients, create_stream)]
 
 
 def _config(number: int, client: int, route: int, routes: list[int], directory: Path) -> str:
@@ -56,31 +60,36 @@ cluster {{ name: peers, listen: "{HOST}:{route}", routes: [{others}] }}
 """
 
 
-async def _connect(port: int) -> Any:
+async def connect(port: int) -> Any:
     import nats
 
     return await nats.connect(f"nats://{HOST}:{port}", connect_timeout=CALL_TIMEOUT_S, allow_reconnect=False)
 
 
-async def _leader(ports: list[int]) -> int:
-    """Makes the bucket and returns the node that leads it. A client there saves a forward."""
-    from nats.errors import Error
+async def _create_bucket(jetstream: Any) -> str:
     from nats.js.api import KeyValueConfig, StorageType
 
-    client = await _connect(ports[0])
+    config = KeyValueConfig(bucket=BUCKET, history=1, storage=StorageType.FILE, replicas=NODES, direct=True)
+    await jetstream.create_key_value(config)
+    return f"KV_{BUCKET}"
+
+
+async def _leader(ports: list[int], create_stream: Callable[[Any], Awaitable[str]]) -> int:
+    """Makes the stream and returns the node that leads it. A client there saves a forward."""
+    from nats.errors import Error
+
+    client = await connect(ports[0])
     try:
         async with asyncio.timeout(START_TIMEOUT_S):
             stream = client.jetstream(timeout=CALL_TIMEOUT_S)
             while True:
                 try:
-                    await stream.create_key_value(
-                        KeyValueConfig(bucket=BUCKET, history=1, storage=StorageType.FILE, replicas=NODES, direct=True)
-                    )
+                    name = await create_stream(stream)
                     break
                 except Error:  # The cluster has no leader yet.
                     await asyncio.sleep(POLL_S)
             while True:
-                state = (await stream.stream_info(f"KV_{BUCKET}")).cluster
+                state = (await stream.stream_info(name)).cluster
                 if state is not None and state.leader and all(each.current for each in state.replicas or []):
                     return int(state.leader.removeprefix("n"))
                 await asyncio.sleep(POLL_S)
