@@ -118,6 +118,18 @@ async def test_a_delayed_writer_does_not_take_its_name_back(cluster, client, has
     assert await values_of(client.stream("s").read()) == [None, b"new"]
 
 
+async def test_a_writer_begins_although_its_predecessor_writes_and_leaves_meanwhile(cluster, client):
+    """E4: the predecessor's events are not the new writer's first batch."""
+    delayed = await cluster.client(host="delayed")
+    cluster.rule(lambda source, _, message: [0.3] if source == "delayed" and type(message) is Update else None)
+    async with client.stream("s").writer("w") as old:
+        new = asyncio.create_task(write(delayed.stream("s"), "w", b"new"))
+        await asyncio.sleep(0.1)
+        await old.write(b"old")
+    await new
+    assert await values_of(client.stream("s").read()) == [None, b"old", None, b"new"]
+
+
 async def test_any_number_of_short_writers_share_a_stream(client):
     stream = client.stream("s")
 
@@ -180,13 +192,19 @@ async def test_closing_the_client_fails_its_writer(client):
             await writer.write(b"")
 
 
-async def test_a_block_that_raises_stores_its_events_and_a_cancelled_one_does_not_wait(cluster, client):
+@pytest.mark.parametrize("error", [KeyError, SystemExit, GeneratorExit])
+async def test_a_block_that_raises_stores_its_events(client, error):
     stream = client.stream("s")
-    with pytest.raises(KeyError):
+    with pytest.raises(error):
         async with stream.writer("w") as writer:
-            await writer.write(b"why")
-            raise KeyError
-    assert await values_of(stream.read()) == [None, b"why"]
+            for value in (b"1", b"2"):
+                await writer.write(value)
+            raise error
+    assert await values_of(stream.read()) == [None, b"1", b"2"]
+
+
+async def test_a_cancelled_block_does_not_wait(cluster, client):
+    stream = client.stream("s")
 
     async def write_forever():
         async with stream.writer("w") as writer:

@@ -71,7 +71,8 @@ class StreamWriter(Unsendable, Generic[Value]):
             if kind is None:
                 while self._stored < self._written:  # Other tasks may still be writing.
                     await self.flush()
-            elif issubclass(kind, Exception):  # Readers may want what led to the error, which must not be hidden.
+            elif not issubclass(kind, asyncio.CancelledError | KeyboardInterrupt):
+                # Readers may want what led to the error, which another one must not hide.
                 with contextlib.suppress(DHTError, TimeoutError):
                     async with asyncio.timeout(self._store.core.timeout_s):
                         await self.flush()
@@ -183,7 +184,8 @@ class StreamWriter(Unsendable, Generic[Value]):
                         continue
                     if event.value is None and event.writer_id != position.id:
                         raise fenced_error(self._name)
-                    last = offset
+                    if position.first or event.value is None:  # Before it begins, events are its predecessor's.
+                        last = offset
         except EventsDropped:
             if position.first:
                 raise FenceRejected(
