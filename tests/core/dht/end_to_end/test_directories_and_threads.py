@@ -11,11 +11,12 @@ from unittest import mock
 
 import pytest
 
-from agi.core.dht import InvalidRequest, SyncDHTClient, Unavailable
+from agi.core.dht import InvalidRequest, SyncDHTClient
 from agi.core.dht.backup.directory import BackupDirectory
 from agi.core.dht.cli.commands.launch import _extend_default_timeout
 from agi.core.dht.client.arguments import queue_timeout_s
 from agi.core.dht.config import load_config
+from agi.core.dht.errors import StorageCorrupt
 from agi.core.dht.local import LocalCluster
 from agi.core.dht.node.handlers.queries import _without_keys
 from agi.core.dht.protocol.formats.record import FLAGS, HEADER
@@ -31,7 +32,7 @@ def test_a_listing_does_not_trust_a_damaged_header(tmp_path: Path) -> None:
         with next(tmp_path.rglob("values-*.dat")).open("r+b") as file:
             file.seek(file.read().index(b"<mark>") - HEADER + FLAGS)
             file.write(b"\x01")
-        with pytest.raises(Unavailable, match="salary") as caught:
+        with pytest.raises(StorageCorrupt, match="salary") as caught:
             list(client.iterate_keys(""))
     assert "salary" not in str(_without_keys({"damaged": [{"error": caught.value.message}]}))
 
