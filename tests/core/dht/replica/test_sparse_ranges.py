@@ -33,8 +33,11 @@ def test_no_live_key_is_ever_hidden(seed, monkeypatch):
     for _ in range(300):
         low, high = sorted(rng.sample(range(101), 2))
         some = [key(number) for number in range(low, high) if rng.random() < 0.3]
-        action = rng.randrange(3)
-        if action == 0:
+        action = rng.choice((0, 0, 1, 1, 2, 2, 3))
+        if action == 3:
+            index.forget(key(low), key(high))
+            assert index.ahead(key(low), key(high)) is None
+        elif action == 0:
             index.cover(key(low), key(high), live)
         elif action == 1:
             rng.shuffle(some)
@@ -74,6 +77,15 @@ def test_a_full_index_keeps_most_of_what_it_knows(order, monkeypatch):
     assert 180_000 < min(sizes[5000:]) <= max(sizes) <= 200_000
     assert is_hidden(index, b"queue:deleted")
     assert order == "random" or is_hidden(index, key(2 * numbers[-1] - numbers[0])), "where the writes have yet to go"
+
+
+@pytest.mark.parametrize("start", [b"0", b"00000000", b"00000255", b"00000510", b"1"])
+@pytest.mark.parametrize("direction", [1, -1])
+def test_keys_that_arrive_in_order_make_few_ranges(start, direction):
+    index = SparseRanges()
+    index.cover(b"0", b"9", map(key, range(sparse_ranges.KEYS_MAX)))
+    index.touch([start + b"-" + key(number) for number in range(5000)[::direction]])
+    assert len(index.ranges) < 100
 
 
 def test_the_size_covers_the_memory():

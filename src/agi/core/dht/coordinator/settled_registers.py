@@ -16,7 +16,7 @@ from contextlib import suppress
 from functools import lru_cache, partial
 from itertools import islice
 
-from agi.core.dht.coordinator.ring_coverage import RingCoverage, RingView
+from agi.core.dht.coordinator.ring_coverage import SLOW_NODE_S, RingCoverage, RingView
 from agi.core.dht.errors import DHTError
 from agi.core.dht.protocol.formats.record import FLAGS, TOMBSTONE, UNVOTED
 from agi.core.dht.protocol.registers.consensus import expiry_of, is_dead_register, is_register, is_settled
@@ -28,7 +28,8 @@ BATCH_KEYS = 1000
 PAUSE_S = 0.05
 """How long further keys may join a batch that is not full."""
 WAIT_S = 1.0
-"""How long a confirmation waits for the replicas that it needs."""
+TALLY_WAIT_S = SLOW_NODE_S / 2
+"""How long a confirmation waits for the replicas that it needs, in the background and for a count."""
 
 
 class SettledRegisters:
@@ -42,7 +43,7 @@ class SettledRegisters:
         self._index = self._replica.sparse
         self._is_running = False
         self._index.on_unconfirmed = self._wake
-        self._node.tallies.confirm_dead = self.confirm_dead
+        self._node.tallies.confirm_dead = self._confirm_for_tally
 
     def _wake(self) -> None:
         if not self._is_running and not self._node.stopping:
@@ -55,15 +56,14 @@ class SettledRegisters:
                 if len(self._index.unconfirmed) < BATCH_KEYS:
                     await asyncio.sleep(PAUSE_S)
                 keys = list(islice(self._index.unconfirmed, BATCH_KEYS))
-                await self.confirm_dead(keys)
+                await self.read(keys, WAIT_S)
                 for key in keys:
                     self._index.unconfirmed.pop(key, None)  # If it has failed, the next scan queues it again.
         finally:
             self._is_running = False
 
-    async def confirm_dead(self, keys: list[bytes]) -> dict[bytes, bytes]:
-        """Returns the records of those registers that are dead for good."""
-        return (await self.read(keys, WAIT_S)).dead
+    async def _confirm_for_tally(self, keys: list[bytes]) -> dict[bytes, bytes]:
+        return (await self.read(keys, TALLY_WAIT_S, self._coverage.is_tried_last)).dead
 
     async def read(self, keys: list[bytes], wait_s: float, is_slow: Callable[[str], bool] = lambda _: False) -> Votes:
         """Reads keys from their replicas, except the slow ones, until each is settled or `wait_s` has passed."""
