@@ -6,6 +6,7 @@ import contextlib
 import sys
 from unittest import mock
 
+from agi.core.dht.client.streams.cursor import Cursor
 from agi.core.dht.coordinator.coordinator import replied
 from agi.core.dht.errors import AccessDenied
 from agi.core.dht.membership.bootstrap import Bootstrapper
@@ -22,7 +23,7 @@ from agi.core.dht.replica.sparse_ranges import SparseRanges
 from agi.core.dht.replica.tallies import Tallies
 from agi.core.dht.transactions.key_locks import KeyLocks
 from agi.core.dht.watch import reassembly
-from lab.swarm import features, incidents, keys
+from lab.swarm import features, incidents, keys, streams
 from lab.swarm.incidents import IncidentPlan
 from lab.swarm.queue_backups import dump_queue
 from lab.swarm.run import Calm, run_swarm
@@ -143,7 +144,19 @@ def truncated_reads_end_sweeps():
     return mock.patch.object(orphan_gc, "read_records", read_once)
 
 
+def stream_offsets_skipped():
+    """E6: a reader whose events have been dropped continues with the oldest one."""
+    walk = Cursor._walk
+
+    def skipping(self, head):
+        self.after = max(self.after, head.dropped)
+        return walk(self, head)
+
+    return mock.patch.object(Cursor, "_walk", skipping)
+
+
 CHECKED = {
+    stream_offsets_skipped: ("model", (streams.append, streams.read_events), IncidentPlan()),
     truncated_reads_end_sweeps: ("garbage", (features.large,), IncidentPlan()),
     restored_taken_for_empty: ("restore", (keys.put,), IncidentPlan(restore=True)),
     restore_not_inherited: ("restore", (keys.put,), IncidentPlan(restore=True)),

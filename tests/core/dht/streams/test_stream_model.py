@@ -1,19 +1,24 @@
-"""A stream against a list, under random appends, limits, and compactions that are delayed, lost or overtaken."""
+"""Streams against models: a list under random appends, limits and late compactions, and writers that compete for few
+names while their commands and replies are delayed or lost."""
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import math
 import random
 
 import pytest
-from cluster import Cluster
+from cluster import LOST, Cluster
 from streams.streams_support import chores_done, collect_orphans, head_in, listed, referenced_chunks, stored_chunks
 
-from agi.core.dht import EventsDropped
+from agi.core.dht import EventsDropped, FenceRejected
 from agi.core.dht.client.streams import store
 from agi.core.dht.protocol.formats.chunked_list import count_of
 from agi.core.dht.protocol.formats.streams import encode, size_of
+from agi.core.dht.protocol.wire.messages import Update, UpdateReply
 from lab.swarm import knobs
+from lab.swarm.stream_model import StreamModel
 
 FOLD = 3
 SMALL = {
@@ -101,3 +106,43 @@ async def test_a_stream_behaves_like_a_list(seed, monkeypatch):
     """E6, E8."""
     with knobs.applied(SMALL):
         await run_model(seed, monkeypatch)
+
+
+async def run_writers(cluster, seed):
+    rng = random.Random(seed)
+    model = StreamModel(pytest.fail, keeps_all=True)
+    now = asyncio.get_running_loop().time
+
+    def disturb(source, destination, message):
+        if isinstance(message, Update | UpdateReply):
+            return rng.choices((None, [rng.uniform(0, 0.4)], LOST), (10, 10, 1))[0]
+        return None
+
+    async def write(stream):
+        sender = model.new_sender()
+        async with stream.writer(rng.choice("abc")) as writer:
+            for number in range(rng.randint(0, 3)):
+                await writer.write(value := model.send(sender, b"%d/%d" % (sender, number)))
+                await writer.flush()
+                model.acknowledge([value], now())
+                await asyncio.sleep(rng.choice((0, 0.5)))
+
+    async def write_repeatedly(client):
+        for _ in range(12):
+            with contextlib.suppress(FenceRejected):
+                await write(client.stream("s"))
+
+    clients = [await cluster.client(host=f"writer{number}") for number in range(4)]
+    cluster.rule(disturb)
+    await asyncio.gather(*map(write_repeatedly, clients))
+    events = await listed(clients[0].stream("s").read())
+    model.check_read(events, 0, math.inf)
+    assert sum(not event.begins for event in events) > 10
+
+
+@pytest.mark.parametrize("seed", [0, *(pytest.param(each, marks=pytest.mark.heavy) for each in range(2, 6))])
+async def test_competing_writers_are_stored_once_and_in_order(cluster, seed):
+    """E2, E3, E4. The head forgets each writer that pauses."""
+    forgetful = {"protocol.registers.streams.IDLE_WRITERS_KEPT": 0, "protocol.registers.streams.WRITER_IDLE_MS": 200}
+    with knobs.applied(forgetful):
+        await run_writers(cluster, seed)

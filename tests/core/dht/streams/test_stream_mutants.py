@@ -8,6 +8,7 @@ import pytest
 from msgspec.structs import replace
 from streams import test_stream_calls as calls
 from streams import test_stream_followers as followers
+from streams import test_stream_model as model
 from streams import test_stream_writers as writers
 
 from agi.core.dht import DHTError
@@ -93,3 +94,10 @@ async def test_streams_need_each_rule(rule, cluster, client, monkeypatch):
     mutant, test = MUTANTS[rule]
     with mock.patch.object(*mutant), pytest.raises(FAILURES):
         await test(cluster, client, monkeypatch)
+
+
+@pytest.mark.heavy
+@pytest.mark.parametrize("rule", ["E2", "E4"])
+async def test_the_model_of_writers_notices_a_broken_rule(rule, cluster):
+    with mock.patch.object(*MUTANTS[rule][0]), pytest.raises(pytest.fail.Exception):
+        await model.test_competing_writers_are_stored_once_and_in_order(cluster, 0)
