@@ -476,3 +476,22 @@ def test_a_cancellation_does_not_search_a_whole_backlog(dht: Any, cluster: Any) 
             assert "and its first added ones" in dht("queue", queue.name, option, "last").text
         assert dht("queue", queue.name, "--job", "last").code == 0
         queue.delete()
+
+
+def test_a_campaign_with_a_failed_join_never_looks_complete(dht: Any, cluster: Any) -> None:
+    with SyncDHTClient.open(cluster.connect) as client:
+        film = client.queue("failed film")
+        movie = film.submit(b"", key="movie", after=[film.submit(b"", key="frame")])
+        film.take().fail("a bug", retry=False)
+        film.join()
+        assert "1 job has failed because of a dependency" in dht("queue", film.name, "--retry-dead")[2]
+        frame = film.take()
+        assert "has been running job 'frame' for" in dht("queue", film.name).text
+        frame.done()
+        code, shown, error = dht("queue", film.name, "--wait", "--json")
+        assert (code, msgspec.json.decode(shown)["failed"]) == (26, 1)
+        assert "--jobs --state failed" in error
+        assert dht("queue", film.name, "--retry", movie.id).text == "job 'movie' is retried\n"
+        film.take().done()
+        assert dht("queue", film.name, "--wait")[0] == 0
+        film.delete()
