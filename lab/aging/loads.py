@@ -24,7 +24,7 @@ TURNS = 3
 SHARED_QUEUE_SLOTS = 4 * CALLERS
 
 Iteration = Callable[[DHTClient, str], Awaitable[None]]
-Handler = Callable[[DHTClient, Queue, bytes], Awaitable[bytes]]
+Handler = Callable[[DHTClient, Queue, bytes], Awaitable[bytes | None]]
 
 
 @dataclass(frozen=True)
@@ -206,9 +206,8 @@ async def submitted_jobs(client: DHTClient, name: str) -> None:
     await queue.status()
 
 
-async def _fail(client: DHTClient, queue: Queue, body: bytes) -> bytes:
+async def _fail(client: DHTClient, queue: Queue, body: bytes) -> None:
     await queue.current_job().fail("on purpose", retry=False)
-    return b""
 
 
 @load(_fail)
@@ -226,7 +225,7 @@ async def job_graphs(client: DHTClient, name: str) -> None:
     await join.result(WAIT_S)
 
 
-async def _take_turn(client: DHTClient, queue: Queue, body: bytes) -> bytes:
+async def _take_turn(client: DHTClient, queue: Queue, body: bytes) -> None:
     job = queue.current_job()
 
     async def wait_for_children(tx: Transaction) -> None:
@@ -234,7 +233,6 @@ async def _take_turn(client: DHTClient, queue: Queue, body: bytes) -> bytes:
 
     if body == b"run" and len(await job.dependencies()) < 3 * TURNS:
         await client.transact(wait_for_children)
-    return b""
 
 
 @load(_take_turn)
