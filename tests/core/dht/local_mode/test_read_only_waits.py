@@ -25,6 +25,7 @@ def store(tmp_path_factory):
         film.submit(b"", key="failed")
         film.take(timeout=30).fail("no light", retry=False)
         film.submit(b"", key="movie", after=[film.submit(b"", key="sound")])
+        client.stream("log").append(b"line")
         client.queue("done").add(b"")
         client.queue("done").work(bytes.upper, idle=0)
     return directory
@@ -103,6 +104,21 @@ def test_as_completed_yields_every_job_that_has_ended_before_it_raises(client):
     with pytest.raises(ReadOnly, match="'movie'"):
         ended.extend(film.as_completed(handles))
     assert set(ended) == set(handles[1:])
+
+
+@pytest.mark.parametrize("job", [None, "movie"])
+@pytest.mark.parametrize(("name", "stored"), [("log", [b"line"]), ("missing", [])])
+def test_a_follower_yields_every_stored_event_before_it_raises(client, name, stored, job):
+    follower = client.stream(name).follow(until=job and client.queue("film").handle(key=job))
+    values = []
+    with pytest.raises(ReadOnly, match=job or name):
+        values.extend(event.value for event in follower)
+    assert values == stored
+
+
+def test_a_follower_ends_with_a_job_that_has_ended(client):
+    follower = client.stream("log").follow(until=client.queue("film").handle(key=FRAMES[0]))
+    assert [event.value for event in follower] == [b"line"]
 
 
 def test_a_command_that_waits_ends_too(store, capfd):

@@ -206,6 +206,8 @@ async def _follow(
                     yield page
             if is_last or (head is not None and head.is_closed):
                 return
+            if outcome is None:
+                stream._store.core.check_can_wait(f"stream {stream.name!r} has not been closed")
             await changed.wait()
             changed.clear()
             is_last = outcome is not None and outcome.done()
