@@ -5,7 +5,9 @@ from __future__ import annotations
 import re
 
 import pytest
+from google.protobuf.json_format import MessageToDict
 from google.protobuf.message import Message
+from google.protobuf.struct_pb2 import Struct, Value
 
 from agi.core.dht import InvalidRequest, InvalidValue, SyncDHTClient, cognitive
 from agi.core.dht.cli.api_reference import render
@@ -115,6 +117,16 @@ def test_a_dict_may_hold_messages_and_json_names() -> None:
         {"goal_text": "tea", "steps": (step for step in [{"safety_tags": ("hot",)}])},
     ):
         assert Proto(PlanGraph).message(given) == plan
+
+
+@pytest.mark.parametrize("empty", ["", b"", {}])
+def test_anything_empty_is_an_empty_list(empty: object) -> None:
+    assert Proto(PlanStep).message({"safety_tags": empty}) == PlanStep()
+
+
+@pytest.mark.parametrize("kind", [Struct, Value])
+def test_a_type_with_its_own_json_form_takes_that(kind: type[Message]) -> None:
+    assert MessageToDict(Proto(kind).message({"any name": "text"})) == {"any name": "text"}
 
 
 def test_the_error_and_the_reference_list_every_field_of_every_record() -> None:
