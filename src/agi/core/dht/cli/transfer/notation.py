@@ -15,7 +15,7 @@ _DECIMAL_COMMA = re.compile(r"[\d.]*,\d+|\d+(?:\.\d{3}){2,}")
 """Matches a number that only a locale with a decimal comma writes, such as 7,5 or 2.592.000."""
 _ABBREVIATED = re.compile(r"\d(?:\.\d{1,9})?[eE]\+?\d+")
 """Matches a time such as 1.80003E+12. A spreadsheet rounds all times to this form, whereas R uses it only if it is
-exact."""
+exact, and with a small e."""
 _IN_FULL = re.compile(r"\d{13}(?:\.\d+)?")
 
 
@@ -50,7 +50,8 @@ class Notation:
         return self._allows_decimal_comma and bool(_THOUSANDS.fullmatch(ttl)) and not self._has_decimal_points
 
     def may_be_rounded(self, expiry: str) -> bool:
-        return bool(_ABBREVIATED.fullmatch(expiry)) and not self._has_exact_expiries
+        """A spreadsheet's E is never trusted, because a row in full may have been added or corrected by hand."""
+        return bool(_ABBREVIATED.fullmatch(expiry)) and ("E" in expiry or not self._has_exact_expiries)
 
     @cached_property
     def _has_decimal_points(self) -> bool:
