@@ -21,7 +21,19 @@ class Break(NamedTuple):
     edits: tuple[tuple[str, str, str], ...] = ()
 
 
-BREAKS: tuple[Break, ...] = ()
+BREAKS: tuple[Break, ...] = (
+    Break("A finished job with a key has also changed if an input has got another outcome"),
+    Break('Under `if_changed="rerun"`, a finished job is blocked while an expired input is computed again'),
+    Break("`agi-dht queue --wait` exits with 26 while a job has failed because of a dependency"),
+    Break("A group of ranks belongs to its narrowest launch, whatever its `size`"),
+    Break("A wait on a read-only store raises `ReadOnly` at once"),
+    Break("A `dht://` path with a `..` part raises `ValueError`"),
+    Break("A damaged record that has no other replica raises `StorageCorrupt`"),
+    Break("An `MGET` returns one instant again"),
+    Break("`NextJob` refuses a queue that has limits"),
+    Break("`load` refuses a table whose rows may begin with R's row names"),
+    Break("The records of `agi.core.dht.cognitive` refuse text or a dict in place of a list"),
+)
 
 HARMLESS: tuple[str, ...] = ()
 """Matches the differences that change no program's behavior."""
