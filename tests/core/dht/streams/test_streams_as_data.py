@@ -171,13 +171,14 @@ def test_dumps_snapshots_and_du_cover_a_streams_chunks(tmp_path, capsys):
 
 @pytest.mark.heavy
 @pytest.mark.linux
-def test_a_stopped_launch_can_be_read(tmp_path, capsys):
+def test_a_stopped_launch_can_be_read(tmp_path):
     command = sys.executable, "-m", "agi.core.dht.cli"
     launch = *command, "launch", "--path", tmp_path / "launch", "--per-host", "3", "--"
     lines = b"\n".join(VALUES)
     subprocess.run([*launch, *command, "stream", "s", "--append", "-"], input=lines, check=True, timeout=3 * HANG_S)
-    run("stream", "s", "--json", "--connect", tmp_path / "launch")
-    assert [json.loads(line)["value"].encode() for line in capsys.readouterr().out.splitlines()] == VALUES
+    read = *command, "stream", "s", "--json", "--connect", tmp_path / "launch"
+    printed = subprocess.check_output(read, timeout=HANG_S)
+    assert [json.loads(line)["value"].encode() for line in printed.splitlines()] == VALUES
 
 
 @pytest.mark.heavy
