@@ -235,6 +235,95 @@ async def test_an_approval_does_not_outlast_the_plan_that_it_was_given_for(clust
         cluster.pass_time(2 * DAY_MS)
 
 
+# --- reports on unsuccessful jobs
+
+
+class Evaluation:
+    """A case that fails with `error`, a step that expires, a report on both, and a job that publishes the report."""
+
+    def __init__(self, client) -> None:
+        self.queue = client.queue("jobs", tries=1)
+        self.error = "first"
+        self.ran = []
+
+    async def function(self, body):
+        job = self.queue.current_job()
+        self.ran.append(job.key)
+        if job.key == "case":
+            return await job.fail(self.error) if self.error else None
+        if job.key == "report":
+            case, _ = await job.dependencies()
+            return ((await case.status()).error or "passed").encode()
+        return await joining(self.queue)(body)
+
+    async def run(self, *, publishes=False, **options):
+        self.ran.clear()
+        case = await self.queue.submit(b"", key="case", **options, **LASTING)
+        step = await self.queue.submit(b"", key="step", **options)
+        last = await self.queue.submit(b"", key="report", after=[case, step], any_outcome=True, **options, **LASTING)
+        if publishes:
+            last = await self.queue.submit(b"", key="publish", after=[last], **options)
+        await self.queue.work(self.function, idle=0)
+        return await last.result(0)
+
+
+@in_virtual_time()
+async def test_a_report_follows_each_retry(cluster: Cluster) -> None:
+    evaluation = Evaluation(await cluster.client())
+    await evaluation.run()
+    assert (await evaluation.run(retry=True), evaluation.ran) == (b"first", ["case", "report"])
+    cluster.pass_time(2 * DAY_MS)
+    assert (await evaluation.run(if_changed="rerun"), evaluation.ran) == (b"first", ["step"])
+    evaluation.error = ""
+    assert await evaluation.run(retry=True) == b"passed"
+
+
+@in_virtual_time()
+async def test_the_job_after_a_retried_report_has_changed(cluster: Cluster) -> None:
+    evaluation = Evaluation(await cluster.client())
+    await evaluation.run(publishes=True)
+    evaluation.error = "second"
+    with pytest.raises(JobChanged, match="'publish'"):
+        await evaluation.run(publishes=True, retry=True)
+    assert await evaluation.run(publishes=True, **RERUN) == b"second"
+
+
+@pytest.mark.parametrize("options", [{}, RERUN])
+@pytest.mark.parametrize("expired", [{"report"}, {"step"}, {"report", "step"}], ids=["report", "step", "both"])
+def test_expired_jobs_run_alone_after_a_report_was_retried(options, expired) -> None:
+    async def run(cluster: Cluster) -> None:
+        queue = (await cluster.client()).queue("jobs")
+        ran = []
+
+        async def submit(key, after, **options):
+            ttl = 86400 * (1 if key in expired else 100)
+            return await queue.submit(b"", key=key, after=after, any_outcome=key == "report", result_ttl=ttl, **options)
+
+        async def script(**options):
+            handles = []
+            for key in ("case", "report", "step", "last"):
+                handles.append(await submit(key, handles[-1:], **options))
+            return handles
+
+        async def function(_):
+            ran.append(queue.current_job().key)
+
+        case, *_ = await script()
+        await end(queue, case, "failed")
+        await queue.work(function, idle=0)
+        await script(**RERUN)
+        await queue.work(function, idle=0)
+        await asyncio.sleep(1)
+        cluster.pass_time(2 * DAY_MS)
+        ran.clear()
+        for _ in range(2):
+            await script(**options)
+            await queue.work(function, idle=0)
+        assert sorted(ran) == sorted(expired)
+
+    in_virtual_time()(run)()
+
+
 # --- failed jobs
 
 

@@ -24,6 +24,7 @@ _STRIDE = 2 * _HALF
 _ANY = bytes(_HALF)
 """A part that is unknown. With unknown circumstances, the first part is from the digest of the job's record."""
 _FAILED = b"failed"
+"""The start of an unsuccessful job's circumstances. The rest reaches only the stamp of a report on it."""
 _UNUSABLE = b"unused"
 """The circumstances of an input that was missing, unfinished or replaced while its dependent ran. None match them."""
 
@@ -39,9 +40,11 @@ class Finding(enum.IntEnum):
 
 def stamp_of(record: JobRecord) -> Stamp:
     """Returns the stamp of a job's outcome, or the one that an unfinished job is expected to get."""
+    if record.is_pending:  # The digest tells a report that runs again after a retry from one that has expired.
+        return Stamp(record.digest, b"")
     inputs = b"" if record.inputs is None else record.inputs.digest
     if record.result is None:
-        return Stamp(inputs, _FAILED if record.is_unsuccessful else b"")
+        return Stamp(inputs, _FAILED + digest_of_list([record.state, record.error]))
     if record.origin is not None:
         return record.origin.stamp
     if record.run is None:

@@ -77,6 +77,11 @@ class Comparison:
         """Returns whether the stored job differs at most in what lies upstream of it."""
         return old.inputs is not None and job in self.inputs and old.inputs.has_own_inputs_of(self.inputs[job])
 
+    def may_restore(self, job: bytes, old: JobRecord) -> bool:
+        """Returns whether the job that replaces `old` may get its result. A report or a clean-up must follow a retry,
+        even one that fails again."""
+        return bool(old.origin and old.origin.used) and self.has_own_inputs(job, old) and old.entry not in self.outdated
+
     def digest(self, job: bytes, old: JobRecord | None) -> bytes:
         """Returns the digest of a job that is about to be stored, in place of `old` if there is one."""
         if (inputs := self.inputs.get(job)) is None:
