@@ -159,6 +159,7 @@ def test_a_graph_of_jobs_drains_a_full_store(runner: asyncio.Runner, kind: type[
             middle = await queue.submit_many([bytes(5000)] * 3, after=[first])
             last = await queue.submit(b"", after=middle)
             doomed = await queue.submit(bytes(5000), after=[bad])
+            await queue.submit(b"", after=[queue.handle(key="missing")])  # It fails before the store is full.
             if kind is SmallDisk:
                 cluster.stores[0].shortage = StorageFull("no room")
             await fill_with_values(client)
@@ -174,6 +175,7 @@ def test_a_graph_of_jobs_drains_a_full_store(runner: asyncio.Runner, kind: type[
 
             assert await queue.work(do, idle=0) == 5
             assert [(await each.status()).state for each in (last, doomed)] == ["done", "failed"]
+            assert (await queue.join()).failed == 2
             assert [key async for key in client.iterate_keys("queue:jobs:job-pending:")] == []
 
     runner.run(run())
