@@ -174,8 +174,8 @@ A stream can be of any length.
 | Length of a stream's or writer's name | {stream.NAME_BYTES_MAX} bytes | `InvalidKey` |
 | Unsent events of a writer | {size(stream_writer.BUFFER_BYTES)}, and one more event | `write` waits |
 | Outage that a writer waits out | its `timeout`: {stream_writer.OUTAGE_S:g} s, and at most {types.TIMEOUT_S_MAX:g} s | `Unavailable` or `OutcomeUnknown` |
-| Writers of a stream | {stream_commands.WRITERS_MAX} that are open and have appended within {stream_commands.WRITER_IDLE_MS // 1000} s | `InvalidRequest` |
-| Pause of a writer, in a stream with {stream_commands.IDLE_WRITERS_KEPT} or more | {stream_commands.WRITER_IDLE_MS // 1000} s, or for as long as the stream keeps the writer's last event | `FenceRejected` |
+| Writers of a stream | {stream_commands.WRITERS_MAX} that are open and have appended within {stream_commands.WRITER_ACTIVE_MS // 1000} s | `InvalidRequest` |
+| Pause of a writer, in a stream with {stream_commands.IDLE_WRITERS_KEPT} or more | {stream_commands.WRITER_IDLE_MS // 60_000} minutes ({stream_commands.WRITER_ACTIVE_MS // 1000} s with {stream_commands.WRITERS_MAX}), or for as long as the stream keeps the writer's last event | `FenceRejected` |
 | Streams that a client follows with a watch each | {stream_heads.WATCHED_MAX} | the others share one subscription, or are read every {stream_heads.POLL_S:g} s if a role forbids their common prefix, and notice an expiry within {stream_heads.SWEEP_S:g} s. Tested with 10,000 |
 
 ## Agent state

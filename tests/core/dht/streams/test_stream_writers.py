@@ -151,13 +151,29 @@ async def test_idle_writers_are_forgotten_and_can_continue(cluster, client):
     idle = [await stream.writer(str(number)).__aenter__() for number in range(commands.WRITERS_MAX)]
     with pytest.raises(InvalidRequest, match="at most 256 active writers"):
         await write(stream, "one more")
-    cluster.pass_time(commands.WRITER_IDLE_MS + 1)
+    cluster.pass_time(commands.WRITER_ACTIVE_MS + 1)
     await write(stream, "one more")
     await chores_done(client)
     assert (await head_in(client, "s")).writers == {}
     await idle[0].write(b"awake")
     await idle[0].flush()
     assert (await listed(stream.read()))[-1][1:] == (b"awake", "0", False)
+
+
+async def test_slow_writers_are_remembered_and_crashed_ones_are_not(cluster, client):
+    """E4: the stream drops each writer's last event before its next one."""
+    stream = client.stream("s", max_length=1)
+    actors = []
+    for number in range(commands.IDLE_WRITERS_KEPT + 2):
+        actors.append(await stream.writer(str(number)).__aenter__())
+        cluster.pass_time(commands.WRITER_ACTIVE_MS + 1)
+    for actor in actors:
+        await actor.write(b"rollout")
+        await actor.flush()
+    cluster.pass_time(commands.WRITER_IDLE_MS + 1)
+    await write(stream, "one more")
+    await chores_done(client)
+    assert (await head_in(client, "s")).writers == {}
 
 
 async def test_a_forgotten_writer_finds_its_unacknowledged_batch(cluster, client, monkeypatch):

@@ -36,9 +36,12 @@ COMPACTION_MS = 2000
 """After this long, another sender is asked to compact the head."""
 WRITERS_MAX = 256
 """How many writers may be active in one stream."""
-WRITER_IDLE_MS = 60_000
+WRITER_ACTIVE_MS = 60_000
+"""A full head forgets the writers that have not appended for this long."""
+WRITER_IDLE_MS = 3_600_000
 IDLE_WRITERS_KEPT = 16
-"""A head with more writers than this forgets those that have been idle for WRITER_IDLE_MS, such as crashed ones."""
+"""A head with this many writers forgets those that have been idle for WRITER_IDLE_MS, such as crashed ones. It waits
+that long because a forgotten writer must read all events since its last one (E4)."""
 APPEND_EVENTS_MAX = 1_000_000
 
 # The result of a command is the offset of the last event that it has appended, 0, or one of these. They are not errors,
@@ -285,7 +288,8 @@ def fenced_error(name: str) -> FenceRejected:
 
 def _make_room_for_writer(head: StreamHead, now_ms: int) -> None:
     if len(head.writers) >= IDLE_WRITERS_KEPT:
-        for name in [name for name, each in head.writers.items() if abs(now_ms - each.active_ms) > WRITER_IDLE_MS]:
+        idle_ms = WRITER_IDLE_MS if len(head.writers) < WRITERS_MAX else WRITER_ACTIVE_MS
+        for name in [name for name, each in head.writers.items() if abs(now_ms - each.active_ms) > idle_ms]:
             _forget_writer(head, name)
     if len(head.writers) >= WRITERS_MAX:
         raise InvalidRequest(
