@@ -10,7 +10,8 @@ from agi.core.dht.protocol.formats.streams import head_of, parse_chunk_key
 from agi.core.dht.protocol.formats.vectors import definition_of
 from agi.core.dht.protocol.registers.locks import unpack_lock
 
-RESERVED_PREFIXES = ("journal:", "large:", "lock:", "queue:", "resp:", "stream-part:", "stream:", "vectors:")
+RESERVED_PREFIXES = ("journal:", "large:", "lock:", "queue:", "resp:", "vectors:")
+"""Those of streams are left out, because `is_internal` recognizes all of their records."""
 PROCESS_PREFIXES = ("resp:port:", "resp:port-knows-pieces:", "resp:scan:")
 """The keys with which Redis ports announce themselves and keep their cursors. A copy of the data must not have them,
 or its ports would redirect clients to the original's."""

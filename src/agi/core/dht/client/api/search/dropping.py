@@ -46,7 +46,7 @@ async def drop(client: KeyValueClient, prefix: str, chosen: Callable[[str], bool
         the store's own keys, which must stay."""
         is_item = (inline_part(entry.value, 0) or entry.value).startswith(MARK)
         is_foreign = entry.key.startswith(RESERVED_PREFIXES) and not is_item
-        if is_foreign or is_internal(entry.key) or entry.key.startswith(nested):
+        if is_foreign or is_internal(entry.key, entry.value) or entry.key.startswith(nested):
             return False
         return chosen(entry.key)
 
