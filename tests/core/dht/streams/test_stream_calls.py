@@ -212,12 +212,47 @@ async def test_a_reader_whose_chunks_are_deleted_meanwhile_gets_an_error(client)
     assert offsets == list(range(offsets[0], offsets[0] + len(offsets)))
 
 
+@pytest.mark.parametrize("delay_s", [store.DELETE_DELAY_S, 0])
+async def test_a_distant_reader_gets_ahead_of_a_busy_streams_limit_or_gives_up(cluster, client, monkeypatch, delay_s):
+    monkeypatch.setattr(store, "DELETE_DELAY_S", delay_s)
+    stream = client.stream("s", max_length=5)
+
+    async def keep_appending():
+        while not has_read:
+            await stream.append(bytes(3000))
+            await asyncio.sleep(0.02)
+
+    reader = await cluster.client(host="reader")
+    cluster.rule(lambda source, *_: [0.05] if source == "reader" else None)
+    has_read = False
+    appending = asyncio.create_task(keep_appending())
+    await asyncio.sleep(0.2)
+    with contextlib.nullcontext() if delay_s else pytest.raises(Unavailable, match="oldest chunk"):
+        assert len(await asyncio.wait_for(listed(reader.stream("s").read()), 5)) == 5
+    has_read = True
+    await appending
+    began = asyncio.get_running_loop().time()
+    await client.close()
+    assert asyncio.get_running_loop().time() - began < 0.1
+    assert await stored_chunks(reader) == await referenced_chunks(reader, "s")
+
+
 async def test_a_missing_chunk_is_reported(client):
     stream = client.stream("s")
     await stream.append(bytes(3000))
     await client.delete_many(await stored_chunks(client))
     with pytest.raises(StorageCorrupt, match="missing"):
         await listed(stream.read())
+
+
+async def test_a_missing_index_does_not_keep_a_client_compacting(client):
+    for _ in range(40):
+        await client.stream("s").append(bytes(3000))
+    await chores_done(client)
+    await client.delete_prefix("stream-part:")
+    await client.stream("s", max_length=30).append(b"")
+    await asyncio.wait_for(chores_done(client), 0.1)
+    assert await client.stream("s").delete()
 
 
 async def test_a_burst_keeps_the_head_small(cluster, client):
@@ -364,6 +399,16 @@ async def test_applications_keep_their_own_keys(cluster, client):
     await chores_done(client)
     await collect_orphans(cluster)
     assert {entry.key: entry.value async for entry in client.iterate_entries()} == own
+
+
+@pytest.mark.parametrize("prefix", ["stream:", "stream-part:"])
+async def test_dropping_a_collection_deletes_the_applications_keys_but_no_stream(client, prefix):
+    await client.stream("s").append(bytes(3000))
+    keys = await listed(client.iterate_keys())
+    await client.put(f"{prefix}own", b"own")
+    await client.collection(prefix, dims=1)
+    assert await client.drop_collection(prefix)
+    assert await listed(client.iterate_keys()) == keys
 
 
 async def test_streams_are_refused_until_all_nodes_are_upgraded():

@@ -9,7 +9,7 @@ from cluster import LOST
 from streams.streams_support import cut_off, following, listed, values_of
 from waiting import until
 
-from agi.core.dht import AccessDenied, ClientClosed, EventsDropped, JobCancelled, JobFailed
+from agi.core.dht import AccessDenied, ClientClosed, EventsDropped, InvalidRequest, JobCancelled, JobFailed
 from agi.core.dht.client.streams import heads
 from agi.core.dht.protocol.wire.messages import Changes, Get, ReplicaRead
 
@@ -60,6 +60,19 @@ async def test_a_follower_that_has_waited_for_its_stream_misses_nothing_silently
     await asyncio.sleep(1)
     await stream.append_many([b"1", b"2", b"3"])
     with pytest.raises(EventsDropped):
+        await asyncio.wait_for(follower, 1)
+
+
+async def test_a_follower_notices_that_a_backup_has_replaced_its_stream(client, route):
+    """E6: it would skip the next event, which reuses an offset."""
+    stream = client.stream("s")
+    await stream.append(b"saved")
+    backup = await client.get("stream:s")
+    await stream.append(b"lost")
+    _, follower = following(stream)
+    await asyncio.sleep(1)
+    await client.put("stream:s", backup)
+    with pytest.raises(InvalidRequest, match="last offset"):
         await asyncio.wait_for(follower, 1)
 
 

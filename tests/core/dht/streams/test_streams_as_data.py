@@ -19,7 +19,7 @@ from streams.streams_support import chores_done, following, stored_chunks, value
 from waiting import HANG_S, until
 
 from agi.core.dht import TEXT, AccessDenied, BatchError, FenceRejected, JobFailed, Json, ReadOnly, SyncDHTClient, cli
-from agi.core.dht.client.streams import heads
+from agi.core.dht.client.streams import heads, store
 from agi.core.dht.local import LocalCluster
 from agi.core.dht.protocol.roles import Role, RoleCommand
 
@@ -70,10 +70,15 @@ def test_the_blocking_client_in_local_mode_and_read_only(tmp_path):
             next(follower)
         worker.join(HANG_S)
         assert client.stream("job").delete()
+        client.stream("open").append(b"last")
 
     with SyncDHTClient.open(tmp_path / "state", read_only=True) as client:
         stream = client.stream("s", codec=Json())
         assert list(stream.read()) == list(stream.follow()) == events
+        follower = client.stream("open").follow()
+        assert next(follower).value == b"last"
+        with pytest.raises(ReadOnly, match="not been closed"):
+            next(follower)
         writes = stream.close, stream.delete, lambda: stream.append(1), lambda: stream.append("x" * 3000)
         for call in (*writes, stream.writer("w").__enter__):
             with pytest.raises(ReadOnly):
@@ -98,6 +103,7 @@ def test_a_forked_process_can_use_its_parents_stream(tmp_path):
 
 async def test_a_role_covers_a_streams_chunks_and_the_audit_log_names_its_calls(tmp_path, monkeypatch):
     monkeypatch.setattr(heads, "WATCHED_MAX", 0)
+    monkeypatch.setattr(store, "DELETE_DELAY_S", 0)
     certificates = Certificates(tmp_path / "certs")
     for name in ("ann", "bob"):
         certificates.make(name, "agent")

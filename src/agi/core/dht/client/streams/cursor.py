@@ -11,6 +11,7 @@ from typing import TypeVar
 from agi.core.dht.client.streams.events import Page
 from agi.core.dht.client.streams.store import StreamStore, events_in, segments_in
 from agi.core.dht.errors import EventsDropped, InvalidRequest, Overloaded, StorageCorrupt, Unavailable
+from agi.core.dht.parts.reassembly import read_attempts
 from agi.core.dht.protocol.formats.chunked_list import MEMBERS, PIECE, Segment
 from agi.core.dht.protocol.formats.streams import StreamHead, size_of
 from agi.core.dht.protocol.registers.streams import count_starting_within
@@ -59,7 +60,10 @@ class Cursor:
         """Yields the events up to the end of this head record, or a few more. Raises EventsDropped."""
         end = head.end
         missing = None
+        attempts = read_attempts("the stream's oldest chunk")
         while self.after < end:
+            if not self.after:  # Without a position, it cannot fall behind, and would start again forever.
+                next(attempts)
             try:
                 async for page in self._walk(head):
                     yield page

@@ -49,6 +49,7 @@ from agi.core.dht.protocol.registers.streams import (
     Chores,
     Command,
     Compact,
+    Delete,
     Replacement,
     Settings,
     WriterPosition,
@@ -60,6 +61,8 @@ from agi.core.dht.protocol.registers.streams import (
 
 CHUNK_BYTES = 256 * 1024
 """The most that a chunk holds, unless it is a single event."""
+DELETE_DELAY_S = 1.0
+"""Dropped chunks stay this long, or no reader could get ahead of a busy stream's oldest event."""
 CHUNK_LEASE_S = 3600.0
 """A command may reference a new chunk for this long. Later the nodes may have collected it as an orphan (E9)."""
 
@@ -112,7 +115,11 @@ class StreamStore:
                 raise STREAMS.error() from None
             raise
         if result.record is not None:
-            self.start_chores(chores_of(result.record))
+            chores = chores_of(result.record)
+            if isinstance(command, Delete):
+                self.in_background(partial(self._delete, chores.dropped, []))
+            else:
+                self.start_chores(chores)
         return result.number
 
     def _deadline_ms(self, stored_at: float) -> int:
@@ -173,7 +180,7 @@ class StreamStore:
         if chores.compact is not None:
             self.in_background(partial(self._compact, chores.compact))
         if chores.dropped or chores.unused:
-            self.in_background(partial(self._delete, chores.dropped, chores.unused))
+            self.in_background(partial(self._delete_later, chores.dropped, chores.unused))
 
     async def _compact(self, head: StreamHead) -> None:
         stored_at = self.core.clock.boottime()
@@ -192,8 +199,15 @@ class StreamStore:
             (stored,) = await self.read_chunks([index])
             if stored is not None:
                 plan([index], segments_in(stored))
-        await self._put(chunks, None)
-        await self.send(Compact(replacements), None, stored_at)
+        if replacements:  # Otherwise the index is missing, and the reply would ask for the same chore again.
+            await self._put(chunks, None)
+            await self.send(Compact(replacements), None, stored_at)
+
+    async def _delete_later(self, dropped: list[Segment], unused: list[Segment]) -> None:
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(DELETE_DELAY_S):
+                await self.core.closing.wait()
+        await self._delete(dropped, unused)
 
     async def _delete(self, dropped: list[Segment], unused: list[Segment]) -> None:
         """Deletes chunks. It walks the indexes depth first, so that its memory does not depend on their size."""

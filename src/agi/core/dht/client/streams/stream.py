@@ -28,7 +28,7 @@ from agi.core.dht.client.streams.transactions import append_in, transaction_for
 from agi.core.dht.client.streams.writer import OUTAGE_S, StreamWriter
 from agi.core.dht.client.type_variables import Value
 from agi.core.dht.errors import InvalidKey, InvalidRequest, StorageFull, StreamClosed, TimedOut
-from agi.core.dht.protocol.formats.streams import HEAD_PREFIX
+from agi.core.dht.protocol.formats.streams import HEAD_PREFIX, StreamHead
 from agi.core.dht.protocol.registers.streams import HEAD_FULL, TOO_EARLY, Chores, Close, Delete, Settings
 from agi.core.dht.runtime.loop_affinity import Unsendable
 from agi.core.dht.runtime.retry import TRY_MIN_S
@@ -102,7 +102,8 @@ class Stream(Unsendable, Generic[Value]):
         """Yields the stored events as `read` does, and then each new one until the stream is closed. If the stream does
         not exist yet, it waits for it. After its first read, it also waits through outages.
 
-        Raises EventsDropped if the stream is deleted or expires, and otherwise as `read` does.
+        Raises EventsDropped if the stream is deleted or expires, ReadOnly instead of waiting on a read-only store, and
+        otherwise as `read` does.
 
         Args:
             until: a job's handle. The iteration then ends with that job instead, after all events that were stored by
@@ -211,13 +212,17 @@ async def _follow(
             await changed.wait()
             changed.clear()
             is_last = outcome is not None and outcome.done()
-            newest = followed.head
-            if not is_last and head is not None and newest is not None and newest.origin == head.origin:
-                head = newest
-            else:  # The shared record may be outdated, which does no harm only within one stream.
+            if not is_last and _continues(followed.head, head):
+                head = followed.head
+            else:
                 head = await cursor.read_head()
                 if head is not None and not cursor.after:
                     cursor.after = head.origin  # It has waited for the stream, so it must not miss the first events.
+
+
+def _continues(reported: StreamHead | None, head: StreamHead | None) -> bool:
+    """Whether a reported head record extends this one. It may be outdated, of another stream, or from a backup."""
+    return reported is not None and head is not None and reported.origin == head.origin and reported.end >= head.end
 
 
 def _check_name(what: str, name: object) -> str:

@@ -110,7 +110,8 @@ class SyncStream(ReopenedAfterFork[Stream[Value]], Generic[Value]):
         """Yields the stored events as `read` does, and then each new one until the stream is closed. If the stream does
         not exist yet, it waits for it. After its first read, it also waits through outages.
 
-        Raises EventsDropped if the stream is deleted or expires, and otherwise as `read` does.
+        Raises EventsDropped if the stream is deleted or expires, ReadOnly instead of waiting on a read-only store, and
+        otherwise as `read` does.
 
         Args:
             until: a job's handle. The iteration then ends with that job instead, after all events that were stored by
