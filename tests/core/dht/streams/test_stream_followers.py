@@ -53,6 +53,21 @@ async def test_a_follower_notices_the_end_of_its_stream(client, route, end):
     assert [event.value for event in seen] == [b"old"]
 
 
+@pytest.mark.parametrize("route", ["polled"], indirect=True)
+async def test_a_follower_notices_the_end_of_a_stream_that_no_poll_has_seen(client, route):
+    stream = client.stream("s")
+    _, waiting = following(stream)
+    await asyncio.sleep(2.1 * heads.POLL_S)
+    await stream.append(b"brief")
+    seen, follower = following(stream)
+    await until(lambda: seen)
+    await stream.delete()
+    with pytest.raises(EventsDropped):
+        await asyncio.wait_for(follower, 1 + heads.SWEEP_S)
+    assert not waiting.done()
+    waiting.cancel()
+
+
 async def test_a_follower_that_has_waited_for_its_stream_misses_nothing_silently(client):
     """E6."""
     stream = client.stream("s", max_length=2)

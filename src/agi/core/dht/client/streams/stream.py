@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import AsyncGenerator, Iterable
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from datetime import timedelta
 from typing import Any, Generic, cast, overload
 
@@ -22,7 +22,7 @@ from agi.core.dht.client.streams.events import (
     encode_event,
     encode_events,
 )
-from agi.core.dht.client.streams.heads import HeadFollower
+from agi.core.dht.client.streams.heads import SWEEP_S, HeadFollower
 from agi.core.dht.client.streams.store import StreamStore
 from agi.core.dht.client.streams.transactions import append_in, transaction_for
 from agi.core.dht.client.streams.writer import OUTAGE_S, StreamWriter
@@ -209,7 +209,11 @@ async def _follow(
                 return
             if outcome is None:
                 stream._store.core.check_can_wait(f"stream {stream.name!r} has not been closed")
-            await changed.wait()
+            # Nothing reports the deletion of a stream whose creation has not been reported.
+            is_reported = head is None or _continues(followed.head, head)
+            with suppress(TimeoutError):
+                async with asyncio.timeout(None if is_reported else SWEEP_S):
+                    await changed.wait()
             changed.clear()
             is_last = outcome is not None and outcome.done()
             if not is_last and _continues(followed.head, head):
