@@ -26,6 +26,9 @@ from agi.core.dht.runtime.decoders import msgpack_decoder
 
 MARK = b"\0agi.dht.journal\1\0"
 """The magic prefix that identifies a manifest."""
+RUN_MARK = MARK + b"\xc1"
+"""Precedes the record of a job with a history (queues/records.py). Version 0.18.0 would drop that history when it
+writes the record, and leave its chunks out of a dump. It takes this for a damaged manifest, and so refuses both."""
 CHUNK_PREFIX = "journal:"
 _STOP = "large"
 """The id of a placeholder manifest entry that precedes the entries of a record split across several chunks. No chunk
@@ -142,7 +145,7 @@ def _is_part(key: str, value: bytes | None) -> bool:
 
 
 def _named(key: str, value: bytes) -> list[str]:
-    if not value.startswith(MARK):
+    if not value.startswith(MARK) or value.startswith(RUN_MARK):
         return []
     return named((_is_index(key) and _head(key)) or key, opened(value))
 

@@ -11,7 +11,7 @@ from agi.core.dht.protocol.formats.vectors import definition_of
 from agi.core.dht.protocol.registers.locks import unpack_lock
 
 RESERVED_PREFIXES = ("journal:", "large:", "lock:", "queue:", "resp:", "vectors:")
-"""Those of streams are left out, because `is_internal` recognizes all of their records."""
+"""Those of streams and runs are left out, because `is_internal` recognizes all of their records."""
 PROCESS_PREFIXES = ("resp:port:", "resp:port-knows-pieces:", "resp:scan:")
 """The keys with which Redis ports announce themselves and keep their cursors. A copy of the data must not have them,
 or its ports would redirect clients to the original's."""
@@ -20,6 +20,7 @@ _INTERNAL_NAME = re.compile(
     r"|large:(?:piece|work):"
     r"|queue:[^:]*:(?:head$|~|(?:job-[a-z]+|piece|worker|worker-bell):)"
     r"|resp:(?:db[0-9]+|node|piece|port|port-knows-pieces|scan):"
+    r"|run-part:queue:[^:]+:~state:"
 )
 _DECODERS = {"lock:": unpack_lock, "vectors:": definition_of, "stream:": head_of}
 """Locks, collections and streams can have any name, so only their values identify them."""

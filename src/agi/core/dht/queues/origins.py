@@ -12,7 +12,7 @@ from typing import TypeAlias
 
 from msgspec.structs import replace
 
-from agi.core.dht.queues.digests import Origin, Stamp, digest_of, digest_of_list
+from agi.core.dht.queues.digests import DIGEST_BYTES, Origin, Stamp, digest_of, digest_of_list
 from agi.core.dht.queues.gates import Dependency, Gate
 from agi.core.dht.queues.records import JobRecord, Result
 
@@ -88,6 +88,12 @@ def origin_of_resolution(record: JobRecord, result: Result, gate: Gate, known: K
         else:
             used.append(stamp_of(dependency) if dependency.state == "done" else Stamp(dependency.digest, _ANY))
     return Origin(_resolved_stamp(record, result), _packed(used), tuple(gate.found))
+
+
+def with_circumstance(origin: Origin, circumstance: Sequence[object]) -> Origin:
+    """Returns an origin whose result has also depended on something else, such as an answer. Their order is free."""
+    combined = int.from_bytes(origin.stamp.circumstances) ^ int.from_bytes(digest_of_list(circumstance))
+    return replace(origin, stamp=Stamp(origin.stamp.inputs, combined.to_bytes(DIGEST_BYTES)))
 
 
 def seen_of(used: bytes) -> tuple[int, bytes]:

@@ -27,6 +27,10 @@ class DescribedFailure(Exception):
         self.traceback = _traceback_of(error) if isinstance(error, BaseException) else ""
         self.is_final = is_final
 
+    def as_final(self) -> DescribedFailure:
+        self.is_final = True
+        return self
+
 
 def describe(error: object, to_text: Callable[[object], str] = repr) -> str:
     try:

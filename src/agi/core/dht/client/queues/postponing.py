@@ -3,19 +3,26 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Set
+from collections.abc import Awaitable, Callable, Set
+from functools import partial
+from typing import TypeAlias
 
 from msgspec.structs import replace
 
 from agi.core.dht.client.api.transactions import Transaction, put_fresh, widen
+from agi.core.dht.client.arguments import queue_timeout_s
 from agi.core.dht.client.queues.attempts import Attempt
+from agi.core.dht.client.queues.consumer import Delivery
 from agi.core.dht.client.queues.handles import JobHandle, dependency_of, digests_of, keys_of
-from agi.core.dht.client.queues.record_writes import put_record
+from agi.core.dht.client.queues.record_writes import put_record, transact_when_possible
 from agi.core.dht.client.queues.submissions import JobOptions, Submitter
-from agi.core.dht.errors import InvalidRequest, JobLost
+from agi.core.dht.errors import InvalidRequest, JobCancelled, JobLost
 from agi.core.dht.queues.gates import Dependency, Gate, keys_that_fit
 from agi.core.dht.queues.origins import seen_of
-from agi.core.dht.queues.records import record_of
+from agi.core.dht.queues.records import JobRecord, record_of
+
+MoreWrites: TypeAlias = Callable[[Transaction, JobRecord], Awaitable[JobRecord]]
+"""Adds writes to a postponement's transaction, and returns the job's record with its own changes."""
 
 
 class Postponement:
@@ -63,9 +70,46 @@ class Postponement:
             are_found = old.are_found.ljust(old.added, b"\0") + bytes(job not in children for job, _ in new)
             seen = None if attempt.origin is None else seen_of(attempt.origin.used)
             gate = replace(gate, are_found=are_found, seen=seen)
-        return cls(submitter, attempt, gate)
+        return cls(submitter, attempt, replace(gate, run=old.run, gathered=old.gathered, asks=old.asks))
 
-    async def write(self, tx: Transaction) -> None:
+    @classmethod
+    async def of_run(
+        cls, submitter: Submitter, attempt: Attempt, run: bytes, children: list[Dependency], *, asks: bool
+    ) -> Postponement:
+        """Makes a run wait for its children and its answers. Raises InvalidValue, AccessDenied, JobLost."""
+        old = await attempt.gate() if attempt.latest.stage else Gate([], b"", 0)
+        body = attempt.job.stored.body
+        options = JobOptions(attempt.job.record.priority, 0, after=(*old.after, *children), digests=(*old.digests,))
+        options.check_gate_size(len(body))
+        await submitter.check_access(options)
+        return cls(
+            submitter, attempt, replace(old, body=body, delay_s=0, watched=[], run=run, gathered=children, asks=asks)
+        )
+
+    async def commit(self, delivery: Delivery) -> None:
+        """Postpones the job in a transaction of its own, and removes its old entry. Raises JobLost."""
+        try:
+            await self._conclude(delivery, self._submitter.transact(self.write, queue_timeout_s()))
+        except JobLost:
+            await delivery.discard()
+            raise
+
+    async def commit_waits(self, delivery: Delivery, more: MoreWrites) -> None:
+        """Like `commit`, but outlasts outages, and keeps the old entry if it raises JobLost."""
+        await self._conclude(
+            delivery, transact_when_possible(self._submitter.manager.client, partial(self.write, more=more))
+        )
+
+    async def _conclude(self, delivery: Delivery, transaction: Awaitable[None]) -> None:
+        try:
+            await transaction
+        except JobCancelled:
+            await self.cancel_dependencies()
+        else:
+            await self.advance()
+        await delivery.discard()
+
+    async def write(self, tx: Transaction, more: MoreWrites | None = None) -> None:
         """Raises JobCancelled, or JobLost if the job has another outcome or entry."""
         keys = self._submitter.lanes.plain.keys
         job = self._attempt.job
@@ -78,7 +122,8 @@ class Postponement:
             raise self._attempt.cancellation()
         if record is None or record.entry != job.stored.id or not record.is_pending:
             raise JobLost(f"job {job.name} was finished, postponed or replaced by another process")
-        put_record(tx, keys, record, record.gated_again(self._entry))
+        changed = record if more is None else await more(tx, record)
+        put_record(tx, keys, record, changed.gated_again(self._entry))
         put_fresh(tx, keys.gate(self._entry), self._gate.encode())
         widen(tx)
 
@@ -97,4 +142,4 @@ class Postponement:
         """Extends a cancellation with `dependencies=True`, which has come first, to the new dependencies."""
         record = await self._attempt.record()
         if record is not None and record.cancels_dependencies:
-            await self._submitter.manager.resolver.cancel_unheld(self._gate.inputs)
+            await self._submitter.manager.resolver.cancel_unheld(self._gate.cancelled_with)

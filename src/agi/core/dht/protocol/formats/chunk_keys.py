@@ -1,5 +1,5 @@
 """Recognizes the keys of a large value's chunks and work records, whose layout parts/large.py describes, and those of a
-journal's chunks (parts/journals.py)."""
+journal's and a run's chunks (parts/journals.py, queues/history_parts.py)."""
 
 from __future__ import annotations
 
@@ -7,10 +7,12 @@ import re
 
 WORK_PREFIX = "large:work:"
 CHUNK_PREFIX = "large:piece:"
+RUN_PREFIX = "run-part:"
 
 _NAME = rb"[0-9a-f]{32}:[0-9a-f]{16}~([^:]+)"
 _PART = re.compile(rb"%b%b:[0-9]{8,}|%b%b" % (CHUNK_PREFIX.encode(), _NAME, WORK_PREFIX.encode(), _NAME))
 _JOURNAL_PART = re.compile(rb"journal:(?:([^:]+):[0-9a-f]{15}[0-9a-frx]|:([^:~][^:]*))")
+_RUN_PART = re.compile(rb"%b(queue:[^:]+:~state:[0-9a-f]{24}):[0-9a-f]{18}" % RUN_PREFIX.encode())
 _PLACE = re.compile(rb"large:(?:piece|work):[0-9a-f]{32}:")
 
 
@@ -44,6 +46,12 @@ def journal_of(part: bytes) -> bytes | None:
     """
     found = _JOURNAL_PART.fullmatch(part)
     return None if found is None else _unescaped(found[1] or found[2])
+
+
+def run_record_of(part: bytes) -> bytes | None:
+    """Returns the key of the job's record that a chunk of a run's history belongs to, or None for any other key."""
+    found = _RUN_PART.fullmatch(part)
+    return None if found is None else found[1]
 
 
 def _unescaped(name: bytes) -> bytes:
