@@ -15,6 +15,7 @@ from agi.core.dht.client.api.locks import semaphores
 from agi.core.dht.client.batching import batch, flow_control
 from agi.core.dht.client.core import read_modify_write
 from agi.core.dht.client.queues import periodic, queue, results, submissions, worker
+from agi.core.dht.client.queues import runner as run_calls
 from agi.core.dht.client.streams import events as stream_events
 from agi.core.dht.client.streams import heads as stream_heads
 from agi.core.dht.client.streams import stream
@@ -41,7 +42,7 @@ from agi.core.dht.protocol.registers import consensus as registers
 from agi.core.dht.protocol.registers import locks, queues, slot_table, transaction_terms
 from agi.core.dht.protocol.registers import streams as stream_commands
 from agi.core.dht.protocol.replication import group_commit, merkle
-from agi.core.dht.queues import additions, arguments, cancelled, entries, gates, records, slots
+from agi.core.dht.queues import additions, arguments, cancelled, entries, gates, histories, records, runs, slots
 from agi.core.dht.queues import keys as queue_keys
 from agi.core.dht.redis import connection
 from agi.core.dht.redis.commands import keyspace
@@ -146,6 +147,8 @@ A queue can be of any length. Each is coordinated through one key, so use severa
 | Error of a submitted job | {records.ERROR_BYTES:,} bytes | it is truncated |
 | Record of a failed job, with its traceback | {records.FAILED_RECORD_BYTES:,} bytes | the traceback loses its first lines |
 | Dependencies | {queue.EDGES_MAX:,} for jobs times dependencies in one call, unless there is one dependency. Each takes up to {gates.DEPENDENCY_OVERHEAD + gates.DIGEST_OVERHEAD} bytes and its queue's name from the size of the job | `InvalidRequest`, `InvalidValue` |
+| History of a [run](../runs.md) | {histories.CALLS_MAX:,} calls and {size(histories.HISTORY_BYTES_MAX)}. A call's name has at most {run_calls.NAME_CHARACTERS_MAX} characters | the run fails |
+| Open questions of a run | {histories.QUESTIONS_MAX}. A payload or an answer has at most {size(runs.PROMPT_BYTES_MAX)} | the run fails, or `answer` raises `InvalidValue` |
 | Time for which a result is kept for its dependents | {records.HOLD_S / 86400:g} days | it expires after its `result_ttl`, and they fail |
 | Priorities | {", ".join(f"`{name}`" for name in queue_keys.PRIORITIES)} | `InvalidRequest` |
 | `delay` and `result_ttl` | {arguments.DELAY_S_MAX / DAY_S:g} days | `InvalidRequest`; `InvalidTTL` for `result_ttl` |

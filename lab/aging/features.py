@@ -29,6 +29,7 @@ FEATURES: dict[str, Feature] = {}
 """Each takes a client and the number of the generation."""
 SLOW = {
     "orphans": 12,
+    "run_histories": 12,
     "expired_streams": 12,
     "fences": 24,
     "queue_names": 24,
@@ -194,6 +195,29 @@ async def job_runs(client: DHTClient, n: int) -> None:
     assert await root.cancel(dependencies=True)
     await queue.work(lambda _: asyncio.sleep(0), idle=1)
     assert await queue.prune(children[:1]) >= 3
+
+
+@feature
+async def run_histories(client: DHTClient, n: int) -> None:
+    """Runs with chunks, children and questions. One is answered, one times out, and one is cancelled."""
+    queue = client.queue("histories")
+
+    async def run(body: bytes) -> object:
+        job = queue.current_job()
+        if body == b"child":
+            return None
+        await job.step("reply", asyncio.sleep, 0, bytes(2000))
+        await job.gather("tools", [b"child"])
+        return await job.ask("approval", timeout=float(body))
+
+    handles = await queue.submit_many([b"60", b"60", b"1"], result_ttl=TTL_S)
+    worker = asyncio.create_task(queue.work(run, idle=0))
+    for handle in handles[:2]:
+        while not (asked := [each async for each in queue.questions() if each.job_id == handle.id]):  # noqa: ASYNC110
+            await asyncio.sleep(0.1)
+        assert len(await handle.steps()) == 3
+        assert await (handle.answer(asked[0].id, True) if handle is handles[0] else handle.cancel())
+    await worker
 
 
 @feature

@@ -225,17 +225,14 @@ async def job_graphs(client: DHTClient, name: str) -> None:
     await join.result(WAIT_S)
 
 
-async def _take_turn(client: DHTClient, queue: Queue, body: bytes) -> None:
+async def _take_turns(client: DHTClient, queue: Queue, body: bytes) -> None:
     job = queue.current_job()
-
-    async def wait_for_children(tx: Transaction) -> None:
-        await job.postpone(after=await queue.submit_many([b"child"] * 3, result_ttl=WAIT_S))
-
-    if body == b"run" and len(await job.dependencies()) < 3 * TURNS:
-        await client.transact(wait_for_children)
+    for turn in range(TURNS if body == b"run" else 0):
+        await job.step(f"reply {turn}", asyncio.sleep, 0, bytes(300))
+        await job.gather(f"tools {turn}", [b"child"] * 3)
 
 
-@load(_take_turn)
+@load(_take_turns)
 async def runs(client: DHTClient, name: str) -> None:
     run = await client.queue("runs").submit(b"run", key=name, result_ttl=WAIT_S)
     await run.result(WAIT_S)

@@ -186,6 +186,56 @@ async def compete_for_jobs(caller: Caller) -> None:
         await asyncio.gather(worker, return_exceptions=True)
 
 
+async def run_agent(caller: Caller) -> None:
+    """Runs steps, children and a question in a private queue, and perhaps cancels and resumes the run. No step or child
+    returns the same value twice."""
+    queue = caller.client.queue(caller.fresh(), lease=max(1.0, caller.timeout))
+    world = caller.world
+    returned: dict[str, object] = {}
+    children: dict[bytes, str] = {}
+
+    def expect(known: dict[Any, Any], name: object, value: object) -> None:
+        if known.setdefault(name, value) != value:
+            world.find("model", f"{name!r} of a run was {known[name]!r:.60}, and then {value!r:.60}")
+
+    async def new_value() -> bytes:
+        return caller.value()
+
+    async def run(body: bytes) -> object:
+        job = queue.current_job()
+        if body != b"run":
+            expect(children, body, job.id)
+            return caller.value()
+        for name in "abc":
+            expect(returned, name, await job.step(name, new_value))
+        expect(returned, "found", found := await job.gather("found", [b"1", b"2"]))
+        return await job.ask("answer", found)
+
+    handle = await queue.submit(b"run", timeout=caller.timeout)
+    worker = asyncio.create_task(queue.work(run, concurrency=2, grace=0.01))
+    try:
+        async with caller.patience():
+            await asyncio.sleep(caller.rng.random() * 0.1)
+            if not world.fills_up and caller.rng.random() < 0.3 and await handle.cancel(dependencies=True):
+                await handle.retry()
+            while not (asked := [each async for each in queue.questions()]):
+                if (status := await handle.status()).state not in ("waiting", "running"):
+                    if world.strict:
+                        world.find("model", f"a run is {status.state} before its question: {status.error}")
+                    return
+                await asyncio.sleep(0.1)
+            expect(returned, "found", asked[0].payload)
+            expect({"steps": [*"abc", "found", "answer"]}, "steps", [each.name for each in await handle.steps()])
+            answers = [await handle.answer(asked[0].id, each) for each in ("first", "second")]
+            with contextlib.suppress(errors.JobFailed):  # Faults may use up a job's attempts.
+                expect({"answer": "first"}, "answer", await handle.result(caller.timeout))
+                expect({"second": False}, "second", answers[1])
+    finally:
+        queue.stop()
+        worker.cancel()
+        await asyncio.gather(worker, return_exceptions=True)
+
+
 async def configure_queue(caller: Caller) -> None:
     queue = _queue(caller)
     rng = caller.rng

@@ -40,6 +40,7 @@ FEATURES: tuple[Family, ...] = (
         jobs.map_jobs,
         jobs.join_jobs,
         jobs.compete_for_jobs,
+        jobs.run_agent,
         jobs.configure_queue,
         jobs.hold_permit,
     ),
@@ -65,6 +66,7 @@ WAITS: set[Kind] = {
     jobs.steer_jobs,
     jobs.join_jobs,
     jobs.compete_for_jobs,
+    jobs.run_agent,
     jobs.map_jobs,
     streams.follow_events,
     features.manage_collection,
@@ -81,6 +83,7 @@ SIMULATED: set[Kind] = {
     queue_backups.dump_queue,
     queue_backups.lose_chunk,
     roles.change_roles,
+    jobs.run_agent,
     *STREAMS,
 }
 """The soak omits these. It has a real Redis port and no certificates, and the blocking client hides its core and

@@ -25,6 +25,7 @@ pytestmark = pytest.mark.real_time
 ENTRY = pb.BatchPutRequest.Entry(key="k", value=b"v")
 ITEM = pb.PutItemsRequest.Item(key="k", vector=[1, 0])
 HELD: dict[str, Any] = {"lock": "l", "holder": "h" * 16}
+ANSWER = {"queue": "q", "key": "k", "question_id": "0" * 18, "answer_encoding": "bytes"}
 UPLOAD = [pb.PutStreamRequest(put={"key": "s", "value": b"v"}), pb.PutStreamRequest(size=1)]
 CALLS: dict[str, tuple[str, Callable[[Any], Awaitable[Any]]]] = {
     "Get": ("read", lambda stub: stub.Get(pb.GetRequest(key="k"))),
@@ -39,6 +40,8 @@ CALLS: dict[str, tuple[str, Callable[[Any], Awaitable[Any]]]] = {
     "GetJob": ("read", lambda stub: stub.GetJob(pb.GetJobRequest(queue="q", id="0" * 24))),
     "CancelJob": ("write", lambda stub: stub.CancelJob(pb.CancelJobRequest(queue="q", id="0" * 24))),
     "ResolveJob": ("write", lambda stub: stub.ResolveJob(pb.ResolveJobRequest(queue="q", key="k"))),
+    "ListQuestions": ("read", lambda stub: stub.ListQuestions(pb.ListQuestionsRequest(queue="q"))),
+    "AnswerJob": ("write", lambda stub: stub.AnswerJob(pb.AnswerJobRequest(**ANSWER))),
     "AcquireLock": ("write", lambda stub: stub.AcquireLock(pb.AcquireLockRequest(**HELD))),
     "RenewLock": ("write", lambda stub: stub.RenewLock(pb.RenewLockRequest(**HELD))),
     "ReleaseLock": ("write", lambda stub: stub.ReleaseLock(pb.ReleaseLockRequest(**HELD))),

@@ -139,10 +139,11 @@ def test_a_mistake_fails_a_blocking_run_at_once(client, serve, mistake, text):
     assert run.status().attempts == 1
 
 
-async def test_blocking_steps_of_a_coroutine_stall_neither_the_worker_nor_each_other(tmp_path):
+def test_blocking_steps_of_a_coroutine_stall_neither_the_worker_nor_each_other(tmp_path):
     count = 40
     all_running = threading.Barrier(count, timeout=HANG_S)
-    async with await DHTClient.open(str(tmp_path / "state"), connect_timeout=HANG_S) as client:
+
+    async def program(client):
         runs = client.queue("runs", tries=1)
         await client.put("key", b"value")
 
@@ -156,3 +157,9 @@ async def test_blocking_steps_of_a_coroutine_stall_neither_the_worker_nor_each_o
         handles = await runs.submit_many([b""] * count)
         await runs.work(agent, concurrency=count, idle=0)
         assert sorted([await each.result(HANG_S) for each in handles]) == [[n, b"value"] for n in range(count)]
+
+    async def main():
+        async with await DHTClient.open(str(tmp_path / "state"), connect_timeout=HANG_S) as client:
+            await program(client)
+
+    asyncio.run(main())

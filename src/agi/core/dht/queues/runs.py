@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Literal, NamedTuple
@@ -23,7 +23,7 @@ from agi.core.dht.queues.histories import (
 )
 from agi.core.dht.queues.history_parts import chunk_key
 from agi.core.dht.queues.keys import QueueKeys
-from agi.core.dht.queues.records import JobRecord, Result, job_id_of
+from agi.core.dht.queues.records import JOB_ID_BYTES, JobRecord, Result, checked_job_id, job_id_of
 from agi.core.dht.queues.store import QueueStore
 from agi.core.dht.queues.submitted import JobRecords
 
@@ -56,6 +56,7 @@ class StoredQuestion(NamedTuple):
 
     id: str
     job_id: str
+    job_key: str
     name: str
     payload: Result
     deadline_ms: int
@@ -142,19 +143,22 @@ class Runs:
         for question, value in zip(asked, values, strict=True):
             if value is not None:
                 name, payload = decode_prompt(value)
-                described = question.id.hex(), record.job_id, name, result_of(payload), question.deadline_ms
-                found.append(StoredQuestion(*described))
+                described = record.job_id, record.key, name, result_of(payload), question.deadline_ms
+                found.append(StoredQuestion(question.id.hex(), *described))
         return found
 
-    async def all_questions(self) -> AsyncIterator[StoredQuestion]:
-        """Yields the open questions of the queue, by the ids of their jobs. It reads only the jobs that have some."""
+    async def all_questions(self, after: str = "") -> AsyncGenerator[StoredQuestion]:
+        """Yields the open questions of the queue whose `job_id + id` exceeds `after`, in that order. It reads only the
+        jobs that have some."""
+        first = after and checked_job_id(after[: 2 * JOB_ID_BYTES])
         last_id = ""
-        async for entries in entry_pages(self._store, self._keys.unanswered):
+        async for entries in entry_pages(self._store, self._keys.unanswered, first=first):
             job_ids = [each for each in dict.fromkeys(map(job_id_of, entries)) if each != last_id]
             last_id = job_ids[-1] if job_ids else last_id
             for record in filter(None, (await self._records.read(job_ids)).values()):
-                for question in await self.questions(record):
-                    yield question
+                for question in sorted(await self.questions(record)):
+                    if question.job_id + question.id > after:
+                        yield question
 
     async def answer(self, job_id: str, question_id: str, answer: Result) -> tuple[bool, JobRecord]:
         """Closes a question with an answer (J24). Returns whether it has this answer, and the job's record. Raises

@@ -169,7 +169,12 @@ def transact(request: pb.TransactRequest, call: ServiceCall) -> messages.Update:
 
 
 def queue(
-    request: pb.AddJobsRequest | pb.NextJobRequest | pb.SubmitJobRequest | pb.CancelJobRequest | pb.ResolveJobRequest,
+    request: pb.AddJobsRequest
+    | pb.NextJobRequest
+    | pb.SubmitJobRequest
+    | pb.CancelJobRequest
+    | pb.ResolveJobRequest
+    | pb.AnswerJobRequest,
     call: ServiceCall,
 ) -> messages.Update:
     """Returns a native message that writes to a job queue's key prefix. It is used only to check the caller's
@@ -182,6 +187,12 @@ def get_job(request: pb.GetJobRequest, call: ServiceCall) -> messages.Get:
     """Returns a native message that reads a job's record. It is used only to check the caller's permissions."""
     key = encode_key(QueueKeys(request.queue).record(checked_job_id(request.id)))
     return messages.Get(call.number, Consistency.QUORUM, call.timeout_ms, [key])
+
+
+def list_questions(request: pb.ListQuestionsRequest, call: ServiceCall) -> messages.Scan:
+    """Returns a native message that reads a job queue's keys. It is used only to check the caller's permissions."""
+    span = of_prefix(encode_key(QueueKeys(request.queue).prefix))
+    return messages.Scan(call.number, Consistency.QUORUM, call.timeout_ms, span[0], span[1], 1)
 
 
 def query(what: str) -> Callable[[Any, ServiceCall], messages.Query]:
