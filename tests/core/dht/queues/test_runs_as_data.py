@@ -6,6 +6,7 @@ import asyncio
 import json
 import subprocess
 import sys
+import time
 
 import pytest
 from certificates import Certificates
@@ -48,6 +49,7 @@ def test_the_command_line_shows_and_answers_a_run(state, capsys):
     assert json.loads(queue("--questions", "--json").out) == fields
     row = queue("--questions").out.rstrip("\n").split("\t")
     assert row[:3] + row[4:] == [asked.job_id, asked.id, "publish?", repr(asked.payload), "asks"]
+    assert row[3].startswith(time.strftime("until %Y-%m", time.gmtime(asked.deadline)))
 
     shown = json.loads(queue("--job", "asks", "--json").out)
     assert shown["questions"] == [fields]
@@ -63,7 +65,7 @@ def test_the_command_line_shows_and_answers_a_run(state, capsys):
         assert json.loads(queue("--answer", "asks", asked.id, "false", "--json").out)["answered"]
     queue("--answer", "asks", asked.id, "true", code=26)
     queue("--cancel", "waits")
-    runs.work(lambda body: write_steps.agent(client, body, None), idle=0)
+    runs.work(lambda body: write_steps.agent(client, body, str), idle=0)
     assert runs.handle(key="asks").result(0)[1] is False
 
 
@@ -105,7 +107,7 @@ async def test_a_role_for_a_queue_covers_its_runs_and_no_others(tmp_path):
         certificates.make(name, "agent")
     async with Cluster(1, factor=1, certificates=certificates) as cluster:
         admin = await cluster.client()
-        await _order(admin, RoleCommand("set", "agent", Role(read=("queue:{user}",), write=("queue:{user}",))))
+        await _order(admin, RoleCommand("set", "agent", Role(read=("queue:{user}:",), write=("queue:{user}:",))))
         ann, bob = [await cluster.client(host=name) for name in ("ann", "bob")]
         runs = ann.queue("ann", tries=1)
 
