@@ -50,8 +50,9 @@ async def test_cleanup_runs_at_each_wait_but_its_steps_only_at_the_end(agents):
     assert agents.log in (["finally", *tools, "finally", "clean"] for tools in ("ab", "ba"))
 
 
+@pytest.mark.parametrize("fail_delay", [None, 0, 1])
 @simulated
-async def test_attempts_count_from_the_last_new_step(agents):
+async def test_attempts_count_from_the_last_new_step(agents, fail_delay):
     async def fail_once(turn):
         agents.log.append(turn)
         if agents.log.count(turn) == 1:
@@ -59,7 +60,12 @@ async def test_attempts_count_from_the_last_new_step(agents):
 
     async def agent(job, body):
         for turn in range(12):
-            await job.step(f"turn {turn}", fail_once, turn)
+            try:
+                await job.step(f"turn {turn}", fail_once, turn)
+            except StepFailed as error:
+                if fail_delay is None:
+                    raise
+                return await job.fail(error, delay=fail_delay)
         return "done"
 
     agents.serve(agent)

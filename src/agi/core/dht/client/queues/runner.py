@@ -84,7 +84,7 @@ class Runner:
         self._waits: dict[str, _Wait] = {}
         self._stopped = asyncio.Event()
         self._timer: asyncio.TimerHandle | None = None
-        self._has_progressed = self._is_waiting = False
+        self._is_waiting = False
         self._error: Exception | None = None
 
     # --- the calls
@@ -103,7 +103,7 @@ class Runner:
         call = self._note(Call(name, "step", [outcome]))
         if not outcome.is_failure:
             await self._save(with_failures=False)
-            self._has_progressed = True
+            self._delivery.job = dataclasses.replace(self._delivery.job, tries=0)
         return self._end(call)
 
     async def gather(self, name: str, queue: str, bodies: Sequence[KeyedBody]) -> Call:
@@ -331,8 +331,6 @@ class Runner:
             task.cancel()
         if self._attempt.cancelled or not delivery.is_held or not delivery.worker.may_run_jobs():
             return None
-        if self._has_progressed:
-            delivery.job = dataclasses.replace(delivery.job, tries=0)
         try:
             return await self._end_after(error)
         except JobLost:
