@@ -408,6 +408,34 @@ async def test_every_start_gets_the_same_values(agents):
 
 
 @simulated
+async def test_a_value_that_its_codec_cannot_read_is_not_stored(agents):
+    values = iter([{"tool": "misspelled"}, Plan(("a",))])
+    codecs = [Json(Plan)]
+
+    async def agent(job, body):
+        plan = await job.step("plan", returning, next(values, None), codec=codecs[-1])
+        await job.step("act", agents.do, "act")
+        return list(plan.tools)
+
+    agents.broken.add("act")
+    agents.serve(agent)
+    run = await agents.runs.submit(0)
+    assert "the value of the step 'plan' cannot be stored" in await error_of(run)
+    assert await run.steps() == []
+    assert await run.retry()
+    assert "the step 'act' has failed" in await error_of(run)
+    codecs.append(Json(int))
+    assert await run.retry()
+    error = await error_of(run)
+    assert "rename the step" in error
+    assert "result_codec" not in error
+    codecs.pop()
+    agents.broken.clear()
+    assert await run.retry()
+    assert await run.result(WAIT_S) == ["a"]
+
+
+@simulated
 async def test_children_are_not_among_the_dependencies(agents):
     async def agent(job, body):
         first = await job.gather("g", ["g"], queue=agents.tools)

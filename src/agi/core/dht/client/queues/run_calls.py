@@ -21,7 +21,7 @@ from agi.core.dht.client.queues.runner import Runner
 from agi.core.dht.errors import InvalidRequest
 from agi.core.dht.queues.arguments import DELAY_S_MAX, seconds_of
 from agi.core.dht.queues.histories import Call, Outcome
-from agi.core.dht.queues.records import truncate_error
+from agi.core.dht.queues.records import Result, truncate_error
 from agi.core.dht.queues.runs import checked_prompt, outcome_of, result_of
 from agi.core.dht.runtime.native_threads import NativeExecutor
 
@@ -65,7 +65,7 @@ class RunCalls:
             if call is None:
                 outcome, cause = await self._run(name, partial(function, *args), codecs)
                 call = await self._caller.on_loop(self._runner.end_step(name, outcome))
-            (value,) = self._values(call, codecs)
+            (value,) = self._values(call, partial(codecs.decode_step, name))
         if call.failures:
             raise value from cause
         return value
@@ -91,7 +91,7 @@ class RunCalls:
             queue_name, codecs = self._caller.target(queue)
             encoded = [codecs.encode_keyed_body(body) for body in bodies]
             call = await self._caller.on_loop(self._runner.gather(name, queue_name, encoded))
-            values = self._values(call, codecs)
+            values = self._values(call, lambda each: codecs.decode_result(decode_result(each)))
         if call.failures and not returns_errors:
             raise values[call.outcomes.index(call.failures[0])]
         return values
@@ -103,15 +103,13 @@ class RunCalls:
             digests = _PAYLOADS.encode_keyed_body(payload)
             shown = checked_prompt(encode_result(payload), "a question's payload")
             call = await self._caller.on_loop(self._runner.ask(name, shown, digests, timeout_s))
-            (answer,) = self._values(call, JobCodecs())
+            (answer,) = self._values(call, decode_result)
         return answer
 
-    def _values(self, call: Call, codecs: JobCodecs) -> list[Any]:
+    def _values(self, call: Call, decode: Callable[[Result], Any]) -> list[Any]:
         """Returns the decoded outcomes of a call that has ended, with an error for each failure."""
         return [
-            self._runner.failure(call, each)
-            if each.is_failure
-            else codecs.decode_result(decode_result(result_of(each)))
+            self._runner.failure(call, each) if each.is_failure else decode(result_of(each))
             for each in filter(None, call.outcomes)
         ]
 
