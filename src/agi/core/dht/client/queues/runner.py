@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Any, NamedTuple, NoReturn
 
@@ -425,11 +426,9 @@ async def _outcome_of_child(records: JobRecords, call: Call, child: bytes, recor
         return Outcome("cancelled", f"{what} was cancelled".encode())
     if record is not None and record.result is None:
         return Outcome("failed", f"{what} has failed: {record.error}".encode())
-    try:
-        if record is not None and record.result is not None:
+    if record is not None and record.result is not None:
+        with suppress(NotFound):
             return runs.outcome_of(Result(record.result.is_bytes, await records.value_of(record)))
-    except NotFound:
-        pass
     return Outcome("failed", f"{what} has expired or was deleted".encode())
 
 
