@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 
 from agi.core.dht import DHTClient
-from agi.core.dht.client import NewItem, Queue, Transaction
+from agi.core.dht.client import NewItem, Question, Queue, Transaction
 from agi.core.dht.cognitive import (
     AgentStates,
     MemoryIndex,
@@ -213,8 +213,10 @@ async def run_histories(client: DHTClient, n: int) -> None:
     handles = await queue.submit_many([b"60", b"60", b"1"], result_ttl=TTL_S)
     worker = asyncio.create_task(queue.work(run, idle=0))
     for handle in handles[:2]:
-        while not (asked := [each async for each in queue.questions() if each.job_id == handle.id]):  # noqa: ASYNC110
+        asked: list[Question] = []
+        while not asked:
             await asyncio.sleep(0.1)
+            asked = [each async for each in queue.questions() if each.job_id == handle.id]
         assert len(await handle.steps()) == 3
         assert await (handle.answer(asked[0].id, True) if handle is handles[0] else handle.cancel())
     await worker

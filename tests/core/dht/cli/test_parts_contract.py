@@ -19,8 +19,9 @@ from agi.core.dht import DHTClient, Parts
 from agi.core.dht.cognitive import MemoryIndex, Sessions
 from agi.core.dht.integrations import journal
 from agi.core.dht.node.garbage.orphan_gc import OrphanCollector
-from agi.core.dht.parts import OWN, declared, journals, large, memories, redis_lists, redis_trees, sessions
-from agi.core.dht.queues import backup
+from agi.core.dht.parts import OWN, declared, journals, large, memories, redis_lists, redis_trees, sessions, streams
+from agi.core.dht.queues import backup, history_parts
+from agi.core.dht.queues.records import job_id_of, new_entry_id
 from lab.chunked import put_chunked
 
 Step = Callable[[DHTClient, str], Awaitable[Any]]
@@ -74,6 +75,28 @@ async def read_queue(client: DHTClient, name: str) -> list[Any]:
     return found
 
 
+async def write_stream(client: DHTClient, name: str) -> None:
+    for number in range(3):
+        await client.stream(name).append(bytes([number]) * 3000)
+
+
+async def read_stream(client: DHTClient, name: str) -> list[Any]:
+    return [event async for event in client.stream(name).read()]
+
+
+async def write_run(client: DHTClient, name: str) -> None:
+    queue = client.queue(name)
+
+    async def run(body: bytes) -> None:
+        for number in range(3):
+            await queue.current_job().step(f"{number}", asyncio.sleep, 0, bytes(600))
+        await queue.handle(key="k").cancel()
+
+    await queue.submit(b"", key="k")
+    await queue.work(run, idle=0)
+
+
+RUN_KEY = "queue:{}:~state:" + job_id_of(new_entry_id("k", b""))
 JOBS = [bytes([number]) * 20 for number in range(24)]
 CASES = {
     "large": Case(large.CHUNKS, lambda client, name: put_chunked(client, name, bytes(range(250)) * 10), DHTClient.get),
@@ -90,6 +113,10 @@ CASES = {
     "journal": Case(journals.CHUNKS, write_journal, lambda client, name: journal.Journal(client, name).newest()),
     "list": Case(redis_lists.CHUNKS, redis(f"RPUSH {{}} {pairs(range(1500))}"), redis("LRANGE {} 0 -1")),
     "tree": Case(redis_trees.NODES, redis(f"HSET {{}} {pairs(range(3000))}"), redis("HGETALL {}")),
+    "stream": Case(streams.CHUNKS, write_stream, read_stream, *["stream:{}"] * 2),
+    "run": Case(
+        history_parts.CHUNKS, write_run, lambda client, name: client.queue(name).handle(key="k").steps(), *[RUN_KEY] * 2
+    ),
     "queue": Case(
         backup.CHUNKS, lambda client, name: client.queue(name).add_many(JOBS), read_queue, "queue:{}:", "queue:{}:head"
     ),
@@ -187,6 +214,9 @@ def test_a_loaded_value_survives_the_deletion_of_the_parts_that_were_live(value:
 @cases()
 def test_a_prefix_moves_the_parts_of_a_movable_layout_and_makes_the_others_plain_keys(value: Dumped) -> None:
     value.delete([value.key, *value.parts])
+    if value.case.layout in (streams.CHUNKS, history_parts.CHUNKS):  # These would be of no use as plain keys.
+        assert value.load(value.rows, "--prefix", "50%:") == 26
+        return
     assert value.load(value.rows, "--prefix", "50%:") == 0
     plain = value.run(lambda client, _: client.get_many([f"50%:{part}" for part in value.parts]))
     assert all((found is None) == value.case.layout.is_movable for found in plain.values())

@@ -28,7 +28,7 @@ WAIT_S = HANG_S
 ARGUMENTS = {
     **dict.fromkeys(["key", "name", "prefix", "node_id", "trace_id", "text"], "k"),
     **dict.fromkeys(["value", "body", "data"], b"1"),
-    **dict.fromkeys(["keys", "bodies", "jobs", "node_ids", "vectors", "queries"], ()),
+    **dict.fromkeys(["keys", "bodies", "jobs", "node_ids", "vectors", "queries", "values"], ()),
     "items": {},
     "n": 2,
     "job_id": "0" * 24,
@@ -38,15 +38,20 @@ ARGUMENTS = {
 }
 """By parameter name. Any other parameter gets None, which the call refuses only after it has been interrupted."""
 NEVER_BLOCK = {
-    "client": {"cache", "copy", "lock", "map", "on_member_status", "queue", "semaphore", "watch"},
+    "client": {"cache", "copy", "lock", "map", "on_member_status", "queue", "semaphore", "stream", "watch"},
     "queue": {"current_job", "handle", "stop"},
     "lock": {"check"},
     "copy": {"get", "items", "keys", "values", "__exit__"},
     "cache": {"__enter__"},
     "collection": {"packed"},
     "writer": {"__enter__"},
+    "stream": {"writer"},
 }
-NEED_ANOTHER_STATE = {"client": {"close", "connect", "__enter__", "__exit__"}, "semaphore": {"__exit__"}}
+NEED_ANOTHER_STATE = {
+    "client": {"close", "connect", "__enter__", "__exit__"},
+    "semaphore": {"__exit__"},
+    "job": {"step", "gather", "ask"},
+}
 
 
 @pytest.fixture(scope="module")
@@ -109,6 +114,7 @@ MAKERS = {
     "queue": lambda client, name: client.queue(name),
     "handle": lambda client, name: client.queue(name).submit(b"job"),
     "job": taken_job,
+    "stream": lambda client, name: client.stream(name),
     "lock": lambda client, name: client.lock(name),
     "semaphore": lambda client, name: client.semaphore(name, 1),
     "watch": lambda client, name: client.watch(name),

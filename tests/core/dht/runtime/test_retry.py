@@ -46,7 +46,7 @@ async def patiently(attempt: Attempt) -> None:
 
 
 async def as_worker(attempt: Attempt) -> None:
-    core = SimpleNamespace(connected=False, rng=SimpleNamespace(random=float))
+    core = SimpleNamespace(connected=False, is_read_only=False, rng=SimpleNamespace(random=float))
     with mock.patch.object(queue_store, "core_of", lambda _: core):
         store = queue_store.ClientQueueStore(mock.Mock(delete_many=attempt), math.inf, mock.Mock())
     await store.delete(KEYS)
