@@ -7,7 +7,7 @@ import sys
 
 from agi.core.dht import types
 from agi.core.dht.client import async_client
-from agi.core.dht.client.api import large_values
+from agi.core.dht.client.api import large_values, rate_limits
 from agi.core.dht.client.api import scan as client_scan
 from agi.core.dht.client.api.admin import membership as membership_calls
 from agi.core.dht.client.api.admin import snapshots
@@ -180,6 +180,17 @@ A stream can be of any length.
 | Writers of a stream | {stream_commands.WRITERS_MAX} that are open and have appended within {stream_commands.WRITER_ACTIVE_MS // 1000} s | `InvalidRequest` |
 | Pause of a writer, in a stream with {stream_commands.IDLE_WRITERS_KEPT} or more | {stream_commands.WRITER_IDLE_MS // 60_000} minutes ({stream_commands.WRITER_ACTIVE_MS // 1000} s with {stream_commands.WRITERS_MAX}), or for as long as the stream keeps the writer's last event | `FenceRejected` |
 | Streams that a client follows with a watch each | {stream_heads.WATCHED_MAX} | the others share one subscription, or are read every {stream_heads.POLL_S:g} s if a role forbids their common prefix, and notice an expiry within {stream_heads.SWEEP_S:g} s. Tested with 10,000 |
+
+## Rate limits
+
+| resource | limit | when exceeded |
+|---|---|---|
+| A reservation | the limit's `burst`, which is from 1 to {rate_limits.AMOUNT_MAX:g} | `InvalidRequest` |
+| Rate | from {rate_limits.RATE_MIN:g} to {rate_limits.AMOUNT_MAX:g} a second. The nodes' clocks count milliseconds, so with `timeout=0` at most `burst` passes in each | `InvalidRequest` |
+| Length of a name | {types.KEY_BYTES_MAX - len(rate_limits.PREFIX):,} bytes | `InvalidKey` |
+| A wait or a pause | {rate_limits.WAIT_S_MAX / 86_400:g} days | `RateLimited` or `InvalidRequest` |
+| What a client reserves ahead, and loses if it crashes | {2 * rate_limits.AHEAD_S:g} s of the rate, and the reservations that straddle them | its other callers wait in the client |
+| Time until a `pause` holds the callers that already wait | {2 * rate_limits.AHEAD_S:g} s | |
 
 ## Agent state
 

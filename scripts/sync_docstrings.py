@@ -38,8 +38,8 @@ FORWARDERS = {
     ],
 }
 """The generated modules, and the blocking classes that inherit from each."""
-_CLIENT_MODULES = "client data_calls jobs large_values locks queues search streams transactions watches".split()
-MODULES = [*(f"agi.core.dht.client.sync.{name}" for name in _CLIENT_MODULES), "agi.core.dht.cognitive.sync"]
+_CLIENT_MODULES = "client data_calls jobs large_values locks queues rate_limits search streams transactions watches"
+MODULES = [*(f"agi.core.dht.client.sync.{name}" for name in _CLIENT_MODULES.split()), "agi.core.dht.cognitive.sync"]
 """The modules with blocking methods that are written by hand."""
 OWN_TEXT = {
     "SyncDHTClient.map",
@@ -96,7 +96,7 @@ def methods(module: Any) -> abc.Iterator[tuple[Any, ast.FunctionDef]]:
             for member in node.body:
                 if not isinstance(member, ast.FunctionDef) or member.name.startswith("_"):
                     continue
-                if "overload" not in map(ast.unparse, member.decorator_list):
+                if not {"overload", f"{member.name}.setter"} & set(map(ast.unparse, member.decorator_list)):
                     yield getattr(module, node.name), member
 
 

@@ -67,6 +67,14 @@ async def counters(client: DHTClient, n: int) -> None:
 
 
 @feature
+async def rate_limits(client: DHTClient, n: int) -> None:
+    for i in range(KEYS):
+        async with client.rate_limit(f"user:{n}:{i}", per_minute=100, burst=100).reserve(50) as use:
+            use.amount = 20 * i
+    await client.rate_limit(f"model:{n}", per_second=1).pause(TTL_S)
+
+
+@feature
 async def conditional(client: DHTClient, n: int) -> None:
     await client.delete(f"claim:{n}", if_version=await client.put(f"claim:{n}", b"x", if_absent=True))
     await client.update(f"state:{n}", lambda _: b"1")

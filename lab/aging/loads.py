@@ -156,6 +156,17 @@ async def barriers(client: DHTClient, name: str) -> None:
     await asyncio.gather(*(client.all_gather(name, b"x", rank=rank, size=2) for rank in range(2)))
 
 
+# --- rate limits
+
+
+@load()
+async def rate_limits(client: DHTClient, name: str) -> None:
+    """Reserves from a limit of its own, and from one that all callers share."""
+    await client.rate_limit(name, per_second=1 / TTL_S).reserve(timeout=0)
+    async with client.rate_limit("shared", per_second=1e9, burst=1e9).reserve(100) as use:
+        use.amount = 50
+
+
 # --- streams
 
 

@@ -16,7 +16,7 @@ from agi.core.dht.protocol.access import Principal
 from agi.core.dht.protocol.roles import Role
 from lab.swarm.model import World
 
-_OPEN_PREFIXES = "big:", "large:", "counter", "fenced:", "fresh:", "once:", "queue:", "stream:", "v:"
+_OPEN_PREFIXES = "big:", "large:", "counter", "fenced:", "fresh:", "once:", "queue:", "rate-limit:", "stream:", "v:"
 RESTRICTED = Role(
     read=("k:", "bank:", *_OPEN_PREFIXES),
     write=("k:0", "bank:0", "bank:1", *_OPEN_PREFIXES),

@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import random
 
-from lab.swarm import arguments, features, jobs, keys, queue_backups, roles, streams
+from lab.swarm import arguments, features, jobs, keys, queue_backups, rate_limits, roles, streams
 from lab.swarm.caller import Caller, Kind
 
 Family = tuple[Kind, ...]
@@ -28,7 +28,7 @@ READERS: tuple[Family, ...] = (
 """The calls that write, and that only read, the shared keys."""
 STREAMS: Family = (streams.append, streams.write_events, streams.read_events, streams.follow_events, streams.end_stream)
 FEATURES: tuple[Family, ...] = (
-    (features.incr, features.lock, arguments.count_privately, arguments.malformed),
+    (features.incr, features.lock, arguments.count_privately, arguments.malformed, rate_limits.reserve),
     (keys.come_and_go,),
     (features.transfer, features.transfer_burst),
     (features.large, features.read_immutable, features.put_fresh),
@@ -85,6 +85,7 @@ SIMULATED: set[Kind] = {
     roles.change_roles,
     jobs.run_agent,
     *STREAMS,
+    rate_limits.reserve,
 }
 """The soak omits these. It has a real Redis port and no certificates, and the blocking client hides its core and
 has other iterators."""

@@ -17,7 +17,7 @@ from optuna.storages import JournalStorage
 from agi.core.dht.integrations.claude_agent import DHTSessionStore
 from agi.core.dht.integrations.joblib import DHTStoreBackend, Results
 from agi.core.dht.integrations.keyvalue import DHTKeyValue
-from agi.core.dht.integrations.langchain import DHTByteStore, DHTCache, DHTVectorStore
+from agi.core.dht.integrations.langchain import DHTByteStore, DHTCache, DHTRateLimiter, DHTVectorStore
 from agi.core.dht.integrations.langgraph import DHTNodeCache, DHTSaver, DHTStore
 from agi.core.dht.integrations.openai_agents import DHTSession
 from agi.core.dht.integrations.optuna import DHTJournalBackend
@@ -200,6 +200,13 @@ CASES = {
             lambda backend, name, text: _agents(backend).set(name, text),
             _heard,
             {"run_id": "job"},
+        ),
+        Case(
+            DHTRateLimiter,
+            lambda limiter, name, text: limiter.acquire(),
+            lambda limiter, name: None,
+            {"name": "model", "per_second": 1000, "burst": 1000},
+            keeps=False,
         ),
         Case(
             DHTConcurrencyLimiter,

@@ -25,7 +25,7 @@ CODE = [
     for path in sorted((ROOT / folder).rglob("*.py"))
     if "_pb2" not in path.name and path != Path(__file__)
 ]
-RULE = re.compile(r"(?<![\w./-])([APIVDTHGSRXQJLWCMNOBE]\d{1,2})(?![\w.(/=])")
+RULE = re.compile(r"(?<![\w./-])([APIVDTHGSRXQJLWCMNOBEU]\d{1,2})(?![\w.(/=])")
 """A citation such as T5. Hosts, paths and names of variables that look alike have other neighbours."""
 NO_RULES = {"test_quorum.py", "test_linearizability.py"}
 """Files in which such a word also names something else."""

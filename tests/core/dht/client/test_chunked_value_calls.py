@@ -47,7 +47,7 @@ SHORT = OLD[:5000]
 FOR_OPERATORS = (".api.admin.membership", ".api.admin.repair", ".api.admin.snapshots", ".api.admin.status")
 WITHOUT_VALUES = {
     *("open", "connect", "close", "config", "ring", "on_member_status"),
-    *("lock", "try_lock", "lock_status", "semaphore", "barrier", "all_gather", "queues", "stream"),
+    *("lock", "try_lock", "lock_status", "semaphore", "barrier", "all_gather", "queues", "stream", "rate_limit"),
 }
 CHECKS: dict[str, Callable[[SyncDHTClient], None]] = {}
 """The check of each public call. It starts with OLD under KEY."""

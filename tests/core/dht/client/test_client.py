@@ -69,6 +69,7 @@ def test_public_exports() -> None:
         "SyncValueReader", "SyncValueWriter", "ValueReader", "ValueWriter",
         "ChangePlan", "ClusterTopology", "KeyLocation", "NodeStatistics", "NodeStatus", "PastEpoch", "RepairReport",
         "SnapshotSummary", "SpanRecord",
+        "RateLimit", "Reservation", "SyncRateLimit", "SyncReservation",
         "AwaitedJob",
         "JobHandle", "JobStatus", "Permit", "QueueLimits", "Schedule", "Semaphore", "SyncJobHandle", "SyncPermit",
         "SyncSemaphore", "DeadJob", "Definition", "EntryWithParts", "QueueStatus", "RunningJob",

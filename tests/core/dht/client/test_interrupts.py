@@ -38,7 +38,18 @@ ARGUMENTS = {
 }
 """By parameter name. Any other parameter gets None, which the call refuses only after it has been interrupted."""
 NEVER_BLOCK = {
-    "client": {"cache", "copy", "lock", "map", "on_member_status", "queue", "semaphore", "stream", "watch"},
+    "client": {
+        "cache",
+        "copy",
+        "lock",
+        "map",
+        "on_member_status",
+        "queue",
+        "rate_limit",
+        "semaphore",
+        "stream",
+        "watch",
+    },
     "queue": {"current_job", "handle", "stop"},
     "lock": {"check"},
     "copy": {"get", "items", "keys", "values", "__exit__"},
@@ -117,6 +128,7 @@ MAKERS = {
     "stream": lambda client, name: client.stream(name),
     "lock": lambda client, name: client.lock(name),
     "semaphore": lambda client, name: client.semaphore(name, 1),
+    "rate_limit": lambda client, name: client.rate_limit(name, per_second=1),
     "watch": lambda client, name: client.watch(name),
     "copy": lambda client, name: client.copy(name),
     "cache": lambda client, name: client.cache(""),

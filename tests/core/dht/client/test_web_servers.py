@@ -8,6 +8,7 @@ import re
 import socket
 import subprocess
 import sys
+import time
 import urllib.error
 import urllib.request
 from collections import Counter
@@ -82,8 +83,11 @@ def test_the_cache_the_rate_limiter_and_the_jobs_work(server: str, tmp_path: Pat
             assert client.queue("reports", codec=TEXT).work(str.upper, idle=0) == 1
             assert json.loads(ask(f"/reports/{json.loads(order)['id']}")[1]) == {"state": "done", "report": "SALES"}
             assert ask("/reports/nonsense")[0] == ask(f"/reports/{'0' * 24}")[0] == 404
-            client.delete("requests:127.0.0.1")
-            assert Counter(status for status, _ in pool.map(ask, ["/"] * 110)) == {200: 100, 429: 10}
+            client.delete("rate-limit:127.0.0.1")
+            began = time.monotonic()
+            statuses = Counter(status for status, _ in pool.map(ask, ["/"] * 130))
+            assert set(statuses) <= {200, 429}
+            assert 100 <= statuses[200] <= 100 + (time.monotonic() - began) * 100 / 60
 
 
 def test_the_asyncio_application_works(tmp_path: Path) -> None:

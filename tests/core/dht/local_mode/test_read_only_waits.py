@@ -71,6 +71,7 @@ WRITERS = [
     lambda client: list(client.queue("done").map([b""])),
     lambda client: client.lock("lock").__enter__(),
     lambda client: client.semaphore("semaphore", 1).__enter__(),
+    lambda client: client.rate_limit("calls", per_second=1).reserve(),
     lambda client: client.barrier("step", rank=0, size=2),
     lambda client: client.barrier("step", rank=1, size=2),
 ]

@@ -16,7 +16,7 @@ import agi.core.dht
 from agi.core.dht import client
 from agi.core.dht.testing import run_simulation
 from lab import barriers
-from lab.swarm import constants, features, jobs, keys, knobs, mix
+from lab.swarm import constants, features, jobs, keys, knobs, mix, rate_limits
 from lab.swarm.incidents import IncidentPlan
 from lab.swarm.model import World
 from lab.swarm.run import Calm, run_swarm
@@ -126,6 +126,7 @@ def test_the_mix_makes_every_public_call(monkeypatch):
         "Value": [features.large],
         "Stream": mix.STREAMS,
         "JobHandle.answer": [jobs.run_agent],
+        "RateLimit": [rate_limits.reserve],
     }
     for seed in range(1, 41):
         extra = [kinds for start, kinds in rare.items() if any(name.startswith(start) for name in missing)]

@@ -9,6 +9,7 @@ from agi.core.dht.errors import DHTError
 from agi.core.dht.protocol.formats.streams import head_of, parse_chunk_key
 from agi.core.dht.protocol.formats.vectors import definition_of
 from agi.core.dht.protocol.registers.locks import unpack_lock
+from agi.core.dht.protocol.registers.rate_limits import bucket_of
 
 RESERVED_PREFIXES = ("journal:", "large:", "lock:", "queue:", "resp:", "vectors:")
 """Those of streams and runs are left out, because `is_internal` recognizes all of their records."""
@@ -22,13 +23,13 @@ _INTERNAL_NAME = re.compile(
     r"|resp:(?:db[0-9]+|node|piece|port|port-knows-pieces|scan):"
     r"|run-part:queue:[^:]+:~state:"
 )
-_DECODERS = {"lock:": unpack_lock, "vectors:": definition_of, "stream:": head_of}
-"""Locks, collections and streams can have any name, so only their values identify them."""
+_DECODERS = {"lock:": unpack_lock, "vectors:": definition_of, "stream:": head_of, "rate-limit:": bucket_of}
+"""Locks, collections, streams and rate limits can have any name, so only their values identify them."""
 
 
 def is_internal(key: str, value: bytes | None = None) -> bool:
-    """Returns whether a record is one of the store's own. Without the value, locks, the definitions of collections
-    and the head records of streams are not recognized.
+    """Returns whether a record is one of the store's own. Without the value, locks, rate limits, the definitions of
+    collections and the head records of streams are not recognized.
 
     >>> is_internal("queue:mail:head"), is_internal("queue:mail:1"), is_internal("vectors:a", b"text")
     (True, False, False)

@@ -32,3 +32,4 @@ class Feature(NamedTuple):
 
 STREAMS = Feature("streams", 2, "0.19.0")
 RUNS = Feature("the steps of runs", 2, "0.19.0")
+RATE_LIMITS = Feature("rate limits", 2, "0.19.0")

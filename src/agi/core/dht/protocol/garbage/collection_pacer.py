@@ -17,7 +17,16 @@ from __future__ import annotations
 from math import inf
 from typing import NamedTuple
 
-from agi.core.dht.protocol.registers.consensus import ADD, ADD_IN_WINDOW, COMMIT, COMMIT_ALL, IF_VERSION, PUT, STREAM
+from agi.core.dht.protocol.registers.consensus import (
+    ADD,
+    ADD_IN_WINDOW,
+    COMMIT,
+    COMMIT_ALL,
+    IF_VERSION,
+    PUT,
+    RATE_LIMIT,
+    STREAM,
+)
 from agi.core.dht.protocol.wire.messages import Op
 from agi.core.dht.types import LOCK_PREFIX
 
@@ -36,7 +45,7 @@ def count_throttled_keys(ops: list[Op]) -> int:
         return 0
     keys = 0
     for op in ops:
-        if op.kind in (PUT, ADD, ADD_IN_WINDOW, COMMIT, COMMIT_ALL, STREAM) and op.condition != IF_VERSION:
+        if op.kind in (PUT, ADD, ADD_IN_WINDOW, COMMIT, COMMIT_ALL, STREAM, RATE_LIMIT) and op.condition != IF_VERSION:
             keys += 1 if op.tx is None else max(1, len(op.tx.keys))
     return keys
 
