@@ -6,6 +6,7 @@ are in microseconds on the coordinator's clock.
 
 from __future__ import annotations
 
+import contextlib
 import math
 from typing import Annotated, TypeAlias
 
@@ -74,11 +75,9 @@ def bucket_of(value: bytes | None) -> Bucket:
     """Decodes a limit's stored value. Raises InvalidRequest if it is something else."""
     if value is None:
         return Bucket()
-    try:
-        if value.startswith(MARK):
+    if value.startswith(MARK):
+        with contextlib.suppress(*UNREADABLE):
             return _decode_bucket(value[len(MARK) :])
-    except UNREADABLE:
-        pass
     raise InvalidRequest(f"the key of this name under {PREFIX!r} holds something other than a rate limit")
 
 
