@@ -64,15 +64,24 @@ class _Line:
         self._has_room = asyncio.Event()
         self._closed = asyncio.Event()
         self._distant_us = 0
+        self._waiting = 0
         self._abandoned: list[_Slot] = []
 
-    async def enter(self, cost_us: int) -> None:
-        """Waits, in order of arrival, until the client may make another reservation."""
-        async with self._first:
-            while self._distant_us >= AHEAD_S * US_PER_S:
-                self._has_room.clear()
-                await self._has_room.wait()
-            self._distant_us += cost_us
+    async def enter(self, cost_us: int, timeout_s: float) -> None:
+        """Waits, in order of arrival, until the client may make another reservation. Raises TimeoutError."""
+        if self._waiting or self._is_full():
+            self._waiting += 1
+            try:
+                async with asyncio.timeout(timeout_s), self._first:
+                    while self._is_full():
+                        self._has_room.clear()
+                        await self._has_room.wait()
+            finally:
+                self._waiting -= 1
+        self._distant_us += cost_us
+
+    def _is_full(self) -> bool:
+        return self._distant_us >= AHEAD_S * US_PER_S
 
     def leave(self, cost_us: int) -> None:
         self._distant_us -= cost_us
@@ -96,6 +105,8 @@ class _Line:
 
     def adopt(self, amount: float, now: float, deadline: float) -> _Slot | None:
         """Takes the earliest abandoned slot that suits a caller, if there is one."""
+        if not self._abandoned:
+            return None
         suitable = (slot for slot in self._abandoned if amount <= slot.amount and now <= slot.due_at <= deadline)
         if (slot := min(suitable, default=None)) is not None:
             self._forget(slot)
@@ -229,14 +240,15 @@ class RateLimit(Unsendable):
         if timeout_s > AHEAD_S:  # Otherwise the reservation cannot be distant.
             cost_us = round(amount / self.per_second * US_PER_S)
             try:
-                async with asyncio.timeout(timeout_s):
-                    await line.enter(cost_us)
+                await line.enter(cost_us, timeout_s)
             except TimeoutError:
                 raise self._refusal(AHEAD_S) from None
         slot = None
         try:
             while slot is None:
                 slot = line.adopt(amount, now(), deadline) or await self._book(amount, deadline)
+                if slot.due_at == slot.made_at:
+                    return
                 await line.sleep(slot.due_at - AHEAD_S - now())
                 if await self._is_paused_at(slot):
                     slot = None
@@ -259,7 +271,7 @@ class RateLimit(Unsendable):
         wait_s = result.number / US_PER_S
         if wait_s < 0:
             raise self._refusal(-wait_s)
-        made_at = self._time_of(result, sent_at)
+        made_at = self._time_of(result, sent_at) if wait_s else sent_at
         return _Slot(made_at + wait_s, made_at, amount)
 
     def _time_of(self, result: OpResult, sent_at: float) -> float:

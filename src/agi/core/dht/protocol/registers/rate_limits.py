@@ -98,7 +98,8 @@ def apply(bucket: Bucket, command: Command, now_us: int) -> tuple[Bucket, int]:
         return _reserve(bucket, command, now_us)
     if isinstance(command, Pause):
         return replace(bucket, paused_until_us=max(bucket.paused_until_us, now_us + command.duration_us)), 0
-    return _charged(_refilled(bucket, command.per_second, now_us), command.amount), 0
+    bucket = _refilled(bucket, command.per_second, now_us)
+    return replace(bucket, used=_clamped(bucket.used + command.amount)), 0
 
 
 def _reserve(bucket: Bucket, command: Reserve, now_us: int) -> tuple[Bucket, int]:
@@ -110,8 +111,8 @@ def _reserve(bucket: Bucket, command: Reserve, now_us: int) -> tuple[Bucket, int
     wait_us = due_us - now_us
     if wait_us > command.timeout_us:
         return bucket, -wait_us
-    reserved = _refilled(_charged(at_start, command.amount), rate, at_start.at_us + refill_us)
-    return replace(reserved, last_due_us=due_us if wait_us else 0), wait_us
+    used = _clamped(at_start.used + command.amount - rate * refill_us / US_PER_S)
+    return Bucket(used, at_start.at_us + refill_us, due_us if wait_us else 0, bucket.paused_until_us), wait_us
 
 
 def _earliest_start_us(bucket: Bucket, now_us: int) -> int:
@@ -126,8 +127,8 @@ def _refilled(bucket: Bucket, per_second: float, until_us: int) -> Bucket:
     return replace(bucket, used=max(0.0, used), at_us=until_us)
 
 
-def _charged(bucket: Bucket, amount: float) -> Bucket:
-    return replace(bucket, used=min(max(0.0, bucket.used + amount), AMOUNT_MAX))
+def _clamped(used: float) -> float:
+    return min(max(0.0, used), AMOUNT_MAX)
 
 
 def _refill_us(amount: float, per_second: float) -> int:
