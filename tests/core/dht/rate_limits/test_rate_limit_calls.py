@@ -205,9 +205,10 @@ async def lose_a_coordinator_after_it_has_applied(cluster, call):
 
 
 async def test_a_failover_neither_fails_a_reservation_nor_counts_it_twice(cluster, client):
-    """U1."""
-    limit = client.rate_limit("r", per_minute=0.01, burst=3)
-    await lose_a_coordinator_after_it_has_applied(cluster, limit.reserve(timeout=0))
+    """U1. There are more callers than the key's history has entries."""
+    limit = client.rate_limit("r", per_minute=0.01, burst=102)
+    calls = asyncio.gather(*(limit.reserve(timeout=0) for _ in range(100)))
+    await lose_a_coordinator_after_it_has_applied(cluster, calls)
     assert [await fits(limit, 1) for _ in range(3)] == [True, True, False]
 
 

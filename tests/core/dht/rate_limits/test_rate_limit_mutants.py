@@ -8,6 +8,7 @@ import pytest
 from rate_limits import test_rate_limit_calls as calls
 from rate_limits import test_rate_limit_model as model
 
+from agi.core.dht import RateLimited
 from agi.core.dht.client.api import rate_limits as limits
 from agi.core.dht.protocol.registers import consensus, exactly_once
 from agi.core.dht.protocol.registers import rate_limits as commands
@@ -41,7 +42,7 @@ MUTANTS = {
 @pytest.mark.parametrize("rule", MUTANTS)
 async def test_rate_limits_need_each_rule(rule, cluster, client):
     mutant, test = MUTANTS[rule]
-    with mock.patch.object(*mutant), pytest.raises(AssertionError):
+    with mock.patch.object(*mutant), pytest.raises((AssertionError, RateLimited)):
         await test(cluster, client)
 
 
