@@ -70,7 +70,8 @@ def test_public_exports() -> None:
         "ChangePlan", "ClusterTopology", "KeyLocation", "NodeStatistics", "NodeStatus", "PastEpoch", "RepairReport",
         "SnapshotSummary", "SpanRecord",
         "RateLimit", "Reservation", "SyncRateLimit", "SyncReservation",
-        "AwaitedJob",
+        "Stream", "StreamEvent", "StreamWriter", "SyncStream", "SyncStreamWriter",
+        "AwaitedJob", "Question", "RunStep",
         "JobHandle", "JobStatus", "Permit", "QueueLimits", "Schedule", "Semaphore", "SyncJobHandle", "SyncPermit",
         "SyncSemaphore", "DeadJob", "Definition", "EntryWithParts", "QueueStatus", "RunningJob",
     }  # fmt: skip
