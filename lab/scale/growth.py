@@ -208,6 +208,47 @@ async def _work(o: Objects, idle: float | None = None) -> None:
     assert await queue.work(run, idle=idle)
 
 
+async def _stream(o: Objects) -> None:
+    stream = o.client.stream(o.queue.name)
+    await stream.append(b"event")
+    await stream.append_many([bytes(3000)])
+    async with stream.writer("writer") as writer:
+        await writer.write(b"event")
+        await writer.flush()
+    await _drain(stream.read())
+    await asyncio.gather(_drain(stream.follow()), stream.close())
+    await stream.delete()
+
+
+async def _rate_limit(o: Objects) -> None:
+    limit = o.client.rate_limit("limit", per_second=1000)
+    await limit.pause(PAUSE_S)
+    await limit.reserve()
+
+
+async def _run(o: Objects, *, waits: bool) -> None:
+    async def run(body: bytes) -> None:
+        job = queue.current_job()
+        if body == b"child":
+            return
+        await job.step("step", asyncio.sleep, 0, bytes(3000))
+        await handle.steps()
+        if waits:
+            await job.gather("children", [b"child"])
+            await job.ask("question")
+        queue.stop()
+
+    async def answer() -> None:
+        while waits and not (await handle.status()).questions:  # noqa: ASYNC110  # The time is virtual.
+            await asyncio.sleep(1)
+        for question in (await handle.status()).questions:
+            await handle.answer(question.id, True)
+
+    queue = o.client.queue(o.queue.name)
+    handle = await queue.submit(b"run")
+    await asyncio.gather(queue.work(run), answer())
+
+
 async def _add(o: Objects) -> None:
     await o.queue.add(b"job")
 
@@ -242,6 +283,9 @@ CONSTANT_CALLS: dict[str, Call] = {
     "Semaphore.try_acquire": lambda o: _release(o.client.semaphore("tried", 2).try_acquire()),
     "semaphore, with a waiter": lambda o: asyncio.gather(*(_enter(o.client.semaphore("busy", 1)) for _ in range(2))),
     "watch Watch.next Watch.close": _watch,
+    "Stream.append Stream.append_many StreamWriter.write StreamWriter.flush Stream.read Stream.follow Stream.close "
+    "Stream.delete": _stream,
+    "RateLimit.reserve RateLimit.pause": _rate_limit,
     "Collection.put": lambda o: o.items.put("item", [1.0, 0.0]),
     "Collection.put_many": lambda o: o.items.put_many({"item": NewItem([1.0, 0.0])}),
     "Collection.get": lambda o: o.items.get("item"),
@@ -261,6 +305,7 @@ CONSTANT_CALLS: dict[str, Call] = {
     "JobHandle.cancel JobHandle.retry": lambda o: _retry(o, fails=False),
     "Queue.cancel_many": _cancel_many,
     "JobHandle.resolve": _resolve,
+    "Job.step JobHandle.steps": lambda o: _run(o, waits=False),
     "Queue.pause Queue.resume": _in_turn(_add, lambda o: o.queue.pause(), lambda o: o.queue.resume(), _finish),
     "Queue.is_paused": lambda o: o.queue.is_paused(),
     "Queue.set_limits": _in_turn(_add, lambda o: o.queue.set_limits(running=2), _finish),
@@ -297,6 +342,8 @@ LINEAR_CALLS: dict[str, Call] = {
     "Queue.take, of a delayed job": _in_turn(lambda o: o.queue.add(b"job", delay=PAUSE_S), _finish),
     "Job.postpone": _postpone,
     "Job.dependencies JobHandle.waits_for, of a job that has waited": _join,
+    "Job.gather Job.ask JobHandle.answer": lambda o: _run(o, waits=True),
+    "Queue.questions": lambda o: _drain(o.queue.questions()),
     "queues": lambda o: o.client.queues("no such queue"),
     "Queue.work, until idle": lambda o: _work(o, idle=0),
     "Queue.status": lambda o: o.queue.status(),
@@ -324,7 +371,7 @@ DECLARED = dict.fromkeys(CONSTANT_CALLS, CONSTANT) | dict.fromkeys(
 """The highest order with which any count of a row may grow."""
 WITHOUT_ROW = {
     "local only": "queue on_member_status Queue.handle Queue.current_job Queue.stop Lock.check Permit.check "
-    "Collection.packed LiveCopy.items LiveCopy.keys LiveCopy.values",
+    "Collection.packed LiveCopy.items LiveCopy.keys LiveCopy.values stream Stream.writer rate_limit",
     "wraps connect": "open",
     "wraps get, put and watch on named keys; lab/barriers.py varies the ranks": "barrier all_gather wait_for",
     "polls topology and status": "wait_healthy wait_replaced",

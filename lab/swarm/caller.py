@@ -96,6 +96,8 @@ class Caller:
             return True
         if isinstance(error, errors.OutcomeUnknown) and any(text in str(error) for text in OVERTAKEN):
             return True
+        if isinstance(error, errors.StorageCorrupt):
+            return self.world.damaged and self.world.unreplicated
         return isinstance(error, CONFLICTS) or (not self.world.strict and isinstance(error, TRANSIENT))
 
     async def new_client(self) -> DHTClient:

@@ -89,6 +89,7 @@ class World:
     Attributes:
         strict: whether every error other than a conflict is a finding, as in a run without faults.
         damaged: whether a disk gets damaged.
+        unreplicated: whether the cluster begins with one replica of each key.
         fills_up: whether a disk runs low on space.
         reshapes, grows: whether calls may change the cluster's membership, and whether nodes join it.
         timeout, watchdog_s: the timeout that calls pass to the client, and the time after which one counts as hung.
@@ -109,7 +110,7 @@ class World:
         self.prefixes = ["k:", "k:0", "k:1", *(f"k:{a}:{b}:" for a in range(2) for b in range(3))]
         self.sizes: tuple[int, ...] = (0, 0, 0, 40, 300, 5000)
         self.large_sizes: tuple[int, ...] = (10, 3000, 9000)
-        self.strict = self.damaged = self.fills_up = self.reshapes = self.grows = False
+        self.strict = self.damaged = self.unreplicated = self.fills_up = self.reshapes = self.grows = False
         self.timeout = 2.0
         self.watchdog_s = 120.0
         self.counts: Counter[str] = Counter()
