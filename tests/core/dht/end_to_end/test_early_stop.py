@@ -54,7 +54,7 @@ async def ended_by(number: signal.Signals, words: list[str], sign: str, folder: 
 async def test_signal_during_imports_stops_the_node(tmp_path: Path, module: str, number: signal.Signals) -> None:
     words = [sys.executable, "-X", "importtime", "-m", module]  # This lists the imported modules on stderr.
     words += ["serve"] if module.endswith("cli") else []
-    said = await ended_by(number, words, "agi.core.dht.runtime.signals", tmp_path)
+    said = await ended_by(number, words, "agi.core.dht.runtime.without_rich", tmp_path)  # The handlers come next.
     assert "agi.core.dht.node.node" not in said  # The signal came early enough.
     assert not (tmp_path / "dht-data").exists()
 
