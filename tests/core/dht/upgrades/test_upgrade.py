@@ -122,12 +122,12 @@ class Configured(Mixed):
 
 
 class Guide:
-    """The numbered list in docs/upgrading.md, and the release from which it starts."""
+    """The first numbered list on a page about upgrades, and the release from which it starts."""
 
-    def __init__(self) -> None:
-        page = (ROOT / "docs/upgrading.md").read_text()
-        [self.release] = re.findall(r"^## From (\S+)$", page, re.MULTILINE)
-        self.remaining = re.findall(r"^\d+\. \*\*(.+)", page, re.MULTILINE)
+    def __init__(self, page: str) -> None:
+        section = (ROOT / "docs" / page).read_text().split("\n## From ")[1]
+        self.release = section.partition("\n")[0]
+        self.remaining = re.findall(r"^\d+\. \*\*(.+)", section, re.MULTILINE)
 
     def step(self, start: str) -> None:
         """Checks that the list's next step begins with these words."""
@@ -141,16 +141,25 @@ async def test_a_rolling_upgrade_from_the_last_release_fails_no_call(tmp_path: P
         _calling(None, "today", cluster.addresses) as today,
         _calling(package(RELEASE), "released", cluster.addresses) as released,
     ):
+        guide = Guide("upgrading.md")
+        assert guide.release == RELEASE
+        guide.step("Take a [snapshot]")
+        await cluster.cli(package(RELEASE), "snapshot", "--to", str(tmp_path / "backup"))
+        guide.step("Set `AGI_DHT_JOB`")  # tests/deployments/test_slurm_ranks.py does, under Slurm.
+        guide.step("Serve queues that have limits")  # node/test_grpc_queues.py shows the refusal.
+        guide.step("Restart the nodes")
         for i in range(3):
             await asyncio.gather(released.make_calls(), today.make_calls())
             await cluster.change(i, None)
             await cluster.cli(None, "wait-healthy")
         await asyncio.gather(released.make_calls(), today.make_calls())
+        guide.step("Upgrade all clients")
+        assert guide.remaining == []
 
 
 @pytest.mark.long
 async def test_the_guides_steps_upgrade_a_cluster_and_fail_no_call(tmp_path: Path) -> None:
-    guide = Guide()
+    guide = Guide("reference/earlier-versions.md")
     old = package(guide.release)
     backup = tmp_path / "backup"
     async with Configured(tmp_path, guide.release) as cluster, DHTClient() as client:
