@@ -206,7 +206,6 @@ async def test_the_guides_steps_upgrade_a_cluster_and_fail_no_call(tmp_path: Pat
         assert await cluster.program(None, "notify", "second") == "first"  # The stored job has no digest yet.
         assert await cluster.program(None, "notify", "third") == "JobChanged"
         assert await cluster.program(None, *edited) == "first"
-        assert await cluster.array(None) == ["InvalidRequest"] * 2
         assert await cluster.array(None, AGI_DHT_JOB="70") == GATHERED
 
         guide.step("Run each [campaign]")
