@@ -15,6 +15,7 @@ from queues.runs_support import WAIT_S, questions_of, simulated
 from agi.core.dht import DHTError, Json, StepFailed
 from agi.core.dht.client.queues.runner import Runner
 from agi.core.dht.queues import runs as stored_runs
+from agi.core.dht.testing.simulation import free_clients
 from lab.healthy import in_new_process
 
 WRITES = "Update", "ReplicaPut", "ReplicaDelete"
@@ -236,3 +237,4 @@ def test_a_broken_rule_is_found(mutant):
     patch, test = MUTANTS[mutant]
     with mock.patch.object(*patch), pytest.raises((AssertionError, DHTError)):
         test()
+    free_clients()  # The error's traceback has kept the clients of killed workers beyond their simulation.

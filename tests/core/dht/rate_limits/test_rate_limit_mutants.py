@@ -12,6 +12,7 @@ from agi.core.dht import RateLimited
 from agi.core.dht.client.api import rate_limits as limits
 from agi.core.dht.protocol.registers import consensus, exactly_once
 from agi.core.dht.protocol.registers import rate_limits as commands
+from agi.core.dht.testing.simulation import free_clients
 
 MUTANTS = {
     "U1": (
@@ -50,3 +51,4 @@ async def test_rate_limits_need_each_rule(rule, cluster, client):
 def test_the_simulation_notices_a_key_that_expires_early():
     with mock.patch.object(*MUTANTS["U4"][0]), pytest.raises(AssertionError):
         model.test_the_bound_holds_across_processes_failovers_and_retries(0, 0)
+    free_clients()
