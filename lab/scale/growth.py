@@ -475,8 +475,9 @@ async def _measure(sim: Simulation, size: int) -> dict[str, Cost]:
 
     async def operate() -> None:
         async with await client_on(cluster, host) as client:
-            with meter.row("repair, per node"):
-                await client.repair()
+            for _ in range(2):  # A periodic scan may fall into one of them.
+                with meter.row("repair, per node"):
+                    await client.repair()
             sim.hosts[joiner].kill(power_loss=True)
             await asyncio.sleep(DETECT_S)
             with meter.row("remove, per node"):
