@@ -39,7 +39,7 @@ def test_stubs_for_go_and_java_need_no_options() -> None:
 
 async def test_the_server_permits_the_recommended_keepalives_without_a_call() -> None:
     """Sends bare HTTP/2 pings, with both sides 100 times as fast. A server that objects hangs up at the fourth."""
-    page = (ROOT / "docs/grpc.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs/reference/grpc-statuses.md").read_text(encoding="utf-8")
     (interval_ms,) = map(int, re.findall(r'"grpc.keepalive_time_ms": (\d+)', page))
     options = dict(SERVER_OPTIONS)
     options["grpc.http2.min_ping_interval_without_data_ms"] //= 100
