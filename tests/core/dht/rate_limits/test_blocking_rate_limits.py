@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import time
 from concurrent.futures import ThreadPoolExecutor
 
@@ -51,3 +52,22 @@ def test_closing_the_client_ends_a_wait(blocking):
         blocking_until(lambda: blocking.get("rate-limit:r") != paused)
         blocking.close()
         assert isinstance(waiting.exception(HANG_S), ClientClosed)
+
+
+@pytest.mark.heavy
+@pytest.mark.posix
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+def test_a_forked_process_shares_its_parents_limit(tmp_path):
+    with SyncDHTClient.open(tmp_path / "state", timeout=HANG_S) as client:
+        limit = client.rate_limit("r", per_minute=0.01, burst=10)
+        limit.reserve(3)
+        if (child := os.fork()) == 0:
+            try:
+                with limit.reserve(1) as use:
+                    use.amount = 4
+            finally:
+                os._exit(0)
+        os.waitpid(child, 0)
+        limit.reserve(3, timeout=0)
+        with pytest.raises(RateLimited):
+            limit.reserve(1, timeout=0)

@@ -81,6 +81,28 @@ async def test_a_caller_that_times_out_in_its_clients_line_reserves_nothing(clie
     assert [first, second, last] == about([0, 10, 20])
 
 
+async def test_a_caller_behind_a_long_wait_is_refused_at_once_and_learns_its_length(client):
+    limit = client.rate_limit("r", per_second=1)
+    await limit.pause(3600)
+    waiting = asyncio.ensure_future(limit.reserve())
+    await asyncio.sleep(1)
+    elapsed = stopwatch()
+    with pytest.raises(RateLimited) as caught:
+        await limit.reserve(timeout=60)
+    assert [elapsed(), caught.value.retry_after] == about([0, 3600])
+    waiting.cancel()
+
+
+async def test_a_slow_link_refuses_no_caller_of_a_burst(cluster, client):
+    """Each of these reservations fills the client's line while it is in flight."""
+    limit = client.rate_limit("r", per_minute=1, burst=100)
+    cluster.rule(lambda *_: (0.02,))
+    calls = [start_of(limit, stopwatch(), timeout=2) for _ in range(103)]
+    outcomes = await asyncio.gather(*calls, return_exceptions=True)
+    assert sum(isinstance(start, float) and start < 2.5 for start in outcomes) == 100
+    assert [round(each.retry_after) for each in outcomes if isinstance(each, RateLimited)] == [58, 58, 58]
+
+
 async def test_other_processes_cannot_starve_a_large_reservation(cluster, client):
     async def keep_busy(limit):
         while True:
@@ -160,6 +182,19 @@ async def test_a_pause_holds_new_callers_and_those_that_wait(cluster, client):
     await limit.pause(30)
     await limit.pause(1)
     assert sorted([await start_of(limit, elapsed), *await waiting]) == about([0, 31, 36, 41])
+
+
+async def test_a_pause_covers_the_reservations_of_cancelled_callers(client):
+    """U3. After a 429, a task group cancels its other calls, and the program tries again."""
+    limit = client.rate_limit("r", per_second=4)
+    elapsed = stopwatch()
+    cancelled = asyncio.gather(*(limit.reserve() for _ in range(20)), return_exceptions=True)
+    await asyncio.sleep(0.1)
+    cancelled.cancel()
+    await limit.pause(30)
+    starts = await asyncio.gather(*(start_of(limit, elapsed) for _ in range(10)))
+    assert sorted(starts) == about([30.1 + number / 4 for number in range(10)])
+    assert starts == sorted(starts)
 
 
 async def test_a_changed_rate_applies_to_what_is_already_spent(client):

@@ -31,7 +31,7 @@ MUTANTS = {
         (commands, "_whole_at_us", lambda bucket, per_second: max(bucket.at_us, bucket.paused_until_us)),
         lambda _, client: calls.test_the_key_lasts_until_the_budget_is_whole_and_no_longer(client),
     ),
-    "U5": ((limits._Line, "enter", mock.AsyncMock()), calls.test_a_process_that_ends_loses_only_a_few_seconds),
+    "U5": ((limits._Line, "_is_full", lambda _: False), calls.test_a_process_that_ends_loses_only_a_few_seconds),
     "U6": (
         (limits.RateLimit, "_time_of", lambda self, *_: self._core.clock.monotonic()),
         calls.test_a_failover_does_not_delay_a_caller_that_has_to_wait,

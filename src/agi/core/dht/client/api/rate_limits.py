@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import math
 from collections.abc import Generator
 from typing import Any, NamedTuple, Self
 from weakref import WeakValueDictionary
@@ -49,17 +50,23 @@ USED_ONCE = "a reservation can be used only once: call reserve() again"
 
 
 class _Slot(NamedTuple):
-    """A granted reservation. Its times are on the client's monotonic clock."""
+    """A granted reservation. Its time is on the client's monotonic clock."""
 
     due_at: float
-    made_at: float
     amount: float
+    needs_check: bool
+    """Whether its caller must look for a later pause (U3)."""
 
 
 class _Line:
-    """The callers of one client that wait for one limit."""
+    """The callers of one client that wait for one limit.
+
+    Attributes:
+        last_due_at: when the client's latest reservation is due.
+    """
 
     def __init__(self) -> None:
+        self.last_due_at = -math.inf
         self._first = asyncio.Lock()
         self._has_room = asyncio.Event()
         self._closed = asyncio.Event()
@@ -67,8 +74,9 @@ class _Line:
         self._waiting = 0
         self._abandoned: list[_Slot] = []
 
-    async def enter(self, cost_us: int, timeout_s: float) -> None:
-        """Waits, in order of arrival, until the client may make another reservation. Raises TimeoutError."""
+    async def enter(self, cost_us: int, timeout_s: float) -> int:
+        """Waits, in order of arrival, until the client may make another reservation. Returns the cost to pass to
+        `leave`. Raises TimeoutError."""
         if self._waiting or self._is_full():
             self._waiting += 1
             try:
@@ -79,6 +87,7 @@ class _Line:
             finally:
                 self._waiting -= 1
         self._distant_us += cost_us
+        return cost_us
 
     def _is_full(self) -> bool:
         return self._distant_us >= AHEAD_S * US_PER_S
@@ -100,6 +109,7 @@ class _Line:
     def abandon(self, slot: _Slot, now: float) -> None:
         """Keeps a cancelled caller's slot until it is due, or else callers that keep giving up would book the limit
         ever further ahead."""
+        slot = slot._replace(needs_check=True)  # Its next caller may come after a pause.
         self._abandoned.append(slot)
         asyncio.get_running_loop().call_later(slot.due_at - now, self._forget, slot)
 
@@ -111,6 +121,9 @@ class _Line:
         if (slot := min(suitable, default=None)) is not None:
             self._forget(slot)
         return slot
+
+    def drop_abandoned(self) -> None:
+        self._abandoned.clear()
 
     def _forget(self, slot: _Slot) -> None:
         with contextlib.suppress(ValueError):
@@ -237,20 +250,19 @@ class RateLimit(Unsendable):
         deadline = now() + timeout_s
         line = self._lines.of(self.name)
         cost_us = 0
-        if timeout_s > AHEAD_S:  # Otherwise the reservation cannot be distant.
-            cost_us = round(amount / self.per_second * US_PER_S)
-            try:
-                await line.enter(cost_us, timeout_s)
-            except TimeoutError:
-                raise self._refusal(AHEAD_S) from None
+        # A caller that cannot get a distant reservation needs no place in the line. Nor does one whose time runs out
+        # there, and only the register knows whether the limit has room for it, or how long it would have to wait.
+        if timeout_s > AHEAD_S and deadline >= line.last_due_at:
+            with contextlib.suppress(TimeoutError):
+                cost_us = await line.enter(round(amount / self.per_second * US_PER_S), timeout_s)
         slot = None
         try:
             while slot is None:
                 slot = line.adopt(amount, now(), deadline) or await self._book(amount, deadline)
-                if slot.due_at == slot.made_at:
-                    return
+                line.last_due_at = max(line.last_due_at, slot.due_at)
                 await line.sleep(slot.due_at - AHEAD_S - now())
-                if await self._is_paused_at(slot):
+                if slot.needs_check and await self._is_paused_at(slot):
+                    line.drop_abandoned()
                     slot = None
             line.leave(cost_us)
             cost_us = 0
@@ -272,7 +284,7 @@ class RateLimit(Unsendable):
         if wait_s < 0:
             raise self._refusal(-wait_s)
         made_at = self._time_of(result, sent_at) if wait_s else sent_at
-        return _Slot(made_at + wait_s, made_at, amount)
+        return _Slot(made_at + wait_s, amount, needs_check=wait_s > 2 * AHEAD_S)  # A near one is not worth the read.
 
     def _time_of(self, result: OpResult, sent_at: float) -> float:
         """Estimates when the coordinator applied an operation, because a failover delays the reply (U6)."""
@@ -280,10 +292,8 @@ class RateLimit(Unsendable):
         return max(sent_at, self._core.clock.monotonic() - max(0.0, age_s))
 
     async def _is_paused_at(self, slot: _Slot) -> bool:
-        """Whether a later pause covers a slot. A recent slot is not worth the read, and an outage does not delay it."""
+        """Whether a later pause covers a slot. An outage does not delay the slot."""
         core = self._core
-        if slot.due_at - slot.made_at <= 2 * AHEAD_S:
-            return False
         try:
             (record,) = await core.read_quorum_many([(PREFIX + self.name).encode()], AHEAD_S)
         except Unavailable:
