@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import itertools
 import json
 import random
 import statistics
@@ -31,6 +32,8 @@ from agi.core.dht.integrations.fsspec import DHTFileSystem
 
 MIB = 1 << 20
 BLOCK = random.Random(1).randbytes(8 * MIB)
+TENSOR_BYTES = 196_608, 1536, 65_536, 512, 262_144, 2048, 262_144, 512, 512, 512, 512, 512
+TENSOR_HEADER_BYTES = 1500
 HEAD = "operation", "local mode, ms", "MinIO, ms", "speedup", "local mode, CPU ms", "MinIO, CPU ms"
 
 
@@ -131,6 +134,19 @@ def large_file(root: str, scale: float) -> Iterator[Step]:
     yield Step("delete the file", lambda fs: fs.rm(path))
 
 
+def checkpoint(root: str, scale: float) -> Iterator[Step]:
+    """PyTorch 2.16 loads a shard with one range for each tensor. These are a small transformer's, with Adam's state."""
+    layer = [size for tensor in TENSOR_BYTES for size in (tensor, 4, tensor, tensor)]
+    ends = [*itertools.accumulate(TENSOR_HEADER_BYTES + size for size in layer * max(1, int(12 * scale)))]
+    path = f"{root}/shard"
+
+    def load(fs: Any) -> int:
+        return sum(map(len, fs.cat_ranges([path] * len(ends), [0, *ends[:-1]], ends, on_error="raise")))
+
+    yield Step("", lambda fs: write(fs, path, BLOCK, 1 + ends[-1] // len(BLOCK)))
+    yield Step(f"load {len(ends):,} tensors, {ends[-1] / 1e6:.0f} MB, with one `cat_ranges`", load, ends[-1])
+
+
 def appends(root: str, scale: float) -> Iterator[Step]:
     count = max(1, int(100 * scale))
     title = f"append 100 bytes to a log, {count:,} times"
@@ -153,7 +169,7 @@ def measure(store: Store, step: Step) -> tuple[float, float]:
 
 def compare(ours: Store, theirs: Store, rounds: int, scale: float) -> Iterator[list[str]]:
     """Yields the rows of the table."""
-    for group in (small_files, listings, medium_files, large_file, appends):
+    for group in (small_files, listings, medium_files, large_file, checkpoint, appends):
         samples: dict[str, list[tuple[float, ...]]] = defaultdict(list)
         for number in range(rounds):
             root = f"{minio.BUCKET}/{group.__name__}-{number}"

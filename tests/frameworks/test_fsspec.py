@@ -132,7 +132,8 @@ def test_torch(root, monkeypatch):
 
 
 @pytest.mark.filterwarnings("ignore:torch.distributed is disabled", "ignore:Detected an existing checkpoint")
-def test_documented_examples_run(root):
+def test_documented_examples_run(root, monkeypatch):
+    monkeypatch.setattr("os.sync", lambda: None)
     page = (Path(__file__).parents[2] / "docs/files.md").read_text(encoding="utf-8")
     program = "".join(re.findall(r"^```python\n(.*?)^```", page, re.MULTILINE | re.DOTALL))
     for _ in range(2):  # A reader may run it again, with the data of the first run.
@@ -718,6 +719,77 @@ def test_listings_transfer_no_contents(fs):
     assert traffic.bytes_received - before < 100_000
 
 
+def test_cat_ranges_returns_the_slices_of_each_file_and_its_errors(fs):
+    rng = random.Random(1)
+    files = {"large": LARGE, "small": LARGE[:1000], "empty": b""}
+    fs.pipe(files)
+    calls = [("large", None, None), ("large", -5, None), ("large", 9, 3), ("large", MIB, 10 * MIB), ("missing", 0, 1)]
+    for _ in range(200):
+        path = rng.choice([*files, "large", "missing"])
+        start = rng.randint(-10, 10 + len(files.get(path, b"")))
+        calls.append((path, start, start + rng.choice((0, 1, 3000, MIB // 2))))
+    for some in calls, calls[:12]:
+        paths, starts, ends = zip(*some, strict=True)
+        found = fs.cat_ranges([rng.choice(("", "dht://")) + path for path in paths], starts, ends)
+        for (path, start, end), part in zip(some, found, strict=True):
+            assert part == files[path][start:end] if path in files else isinstance(part, FileNotFoundError)
+    assert fs.cat_ranges(["small", "large"], 2, numpy.array([4, 5]), batch_size=-1) == [LARGE[2:4], LARGE[2:5]]
+    assert fs.cat_ranges([], [], []) == []
+    with pytest.raises(FileNotFoundError):
+        fs.cat_ranges(["small", "missing"], 0, 1, on_error="raise")
+    with pytest.raises(ValueError, match="must each have 2"):
+        fs.cat_ranges(["small", "large"], [0], [1, 2])
+    with pytest.raises(TypeError, match="must be a list"):
+        fs.cat_ranges("small", 0, 1)
+
+
+@pytest.mark.parametrize("sizes", [(4, 70_000, 2000, 260_000), (4 * MIB + 5000,), (8 * MIB + 9, 4)])
+def test_cat_ranges_fetches_little_more_than_the_tensors_of_a_checkpoint(sizes, fs):
+    fs.pipe("shard", LARGE)
+    offsets = [*itertools.takewhile(len(LARGE).__gt__, itertools.accumulate(itertools.cycle(sizes), initial=0))]
+    tensors = [*itertools.pairwise([*offsets, len(LARGE)])]
+    starts, ends = zip(*random.Random(1).sample(tensors, len(tensors)), strict=True)
+    traffic = fs._store._dht._core.session.connections._dialer.wire.traffic
+    before = traffic.bytes_received
+    assert sum(map(len, fs.cat_ranges(["shard"] * len(tensors), starts, ends))) == len(LARGE)
+    assert len(LARGE) < traffic.bytes_received - before < 1.5 * len(LARGE)
+
+
+def test_cat_ranges_holds_few_bytes_at_a_time_and_skips_the_chunks_in_a_gap(fs, monkeypatch):
+    fs.pipe({"dense": LARGE, "sparse": LARGE})
+    read = fs._store.read
+    reading = []
+    loads = []
+
+    async def measured(path, entry, start, size):
+        reading.append(size)
+        loads.append((path, size, sum(reading)))
+        try:
+            return await read(path, entry, start, size)
+        finally:
+            reading.remove(size)
+
+    monkeypatch.setattr(fs._store, "read", measured)
+    starts = [*range(0, len(LARGE), MIB // 2), 0, 3 * MIB]
+    fs.cat_ranges(["dense"] * (len(starts) - 2) + ["sparse"] * 2, starts, [at + 1 for at in starts], batch_size=1)
+    assert max(held for _, _, held in loads) <= 8 * MIB
+    assert [size for path, size, _ in loads if path == "sparse"] == [1, 1]
+
+
+def test_cat_ranges_reads_one_version_of_a_file(fs, monkeypatch):
+    fs.pipe("a", b"1" * (4 * MIB))
+    read = fs._store.read
+
+    async def then_replace(*arguments):
+        data = await read(*arguments)
+        if data == b"1":
+            await fs._store.write("a", b"2" * (4 * MIB), None, None)
+        return data
+
+    monkeypatch.setattr(fs._store, "read", then_replace)
+    assert fs.cat_ranges(["a", "/a"], [0, 3 * MIB], [1, 3 * MIB + 1], batch_size=1) == [b"2", b"2"]
+
+
 @pytest.mark.parametrize(
     ("source", "target", "how", "moved"),
     [
@@ -731,6 +803,8 @@ def test_listings_transfer_no_contents(fs):
         ("d/*", "d/s/", {}, None),
         (["d/a", "d/s/a"], "e", {}, None),
         (["d/a", "d/a2"], ["d/a2", "d/a"], {}, None),
+        (["d/a", "d/a2", "d/s"], ["/d/a", "e", "d/s"], {}, {"d/a2": "e"}),
+        (["d/a", "d/a2"], ["d/a", "d/a"], {}, None),
         ("", "e", {}, None),
     ],
 )

@@ -111,6 +111,7 @@ def test_every_option_is_honoured_or_reported_and_none_fails_the_job(nodes, pref
 
     assert timeouts(**LaunchConfig(1, 1, 1).rdzv_configs) == timeouts()
     assert timeouts(join_timeout="6", last_call_timeout="7", close_timeout="8", heartbeat_timeout="9") == [6, 7, 8, 9]
+    assert timeouts(cas_backoff_max_seconds="1") == timeouts()  # torch 2.16 reads it.
     assert not caplog.records
     assert timeouts(timeout="7", read_timeout="7", is_host="1", store_type="tcp", identiy="ann.pem") == timeouts()
     assert "have no effect: identiy, is_host, read_timeout, store_type, timeout. " in caplog.text

@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import errno
 import os
-from collections.abc import AsyncIterator, Awaitable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Iterable, Iterator
 from contextvars import ContextVar
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -56,6 +56,7 @@ _TUNING_KEYWORDS = {
 """Keywords that tune caching, concurrency or progress reports in some file systems, and never change a result."""
 _MODES = ("rb", "wb", "xb", "ab", "r+b", "w+b", "x+b")
 _Ttl = float | timedelta | None
+_Bounds = Iterable[int | None] | int | None
 
 _clients: dict[str, SharedClient] = {}
 """One client per cluster and identity. fsspec creates a file system for each combination of options."""
@@ -119,7 +120,7 @@ class DHTFileSystem(AsyncFileSystem):
     - Processes that download to one cache directory at once each read the whole file.
     - Mode "xb" raises FileExistsError for an existing file, and `rm` raises FileNotFoundError for a missing path.
     - A path with a `..` part raises ValueError, so no name leaves the root of a mapper or `DirFileSystem`.
-    - A range beyond the end of a file returns no bytes.
+    - A range beyond the end of a file returns no bytes, and `cat_ranges` reads one version of each file.
     - A directory that `mkdir`, `fsspec.open` or a copy has created stays when it is empty.
 
     Any key below a path makes it a directory, so checking for one reaches every node, unless `mkdir` created it.
@@ -383,7 +384,7 @@ class DHTFileSystem(AsyncFileSystem):
         """Copies files with their expiry times, and then deletes the versions that it has copied. Each file appears
         atomically, but a directory does not.
 
-        Refuses targets that overlap the sources or each other.
+        A path that is its own target stays. Refuses other targets that overlap the sources or each other.
         """
         _check_keywords("mv", options)
         if self._strip_protocol(path1) != self._strip_protocol(path2):
@@ -409,6 +410,8 @@ class DHTFileSystem(AsyncFileSystem):
         return pairs
 
     async def _move(self, pairs: list[tuple[str, str]], *, recursive: bool) -> None:
+        _refuse_overlaps(pairs)
+        pairs = [(source, target) for source, target in pairs if source != target]
         store = self._store
         copied = dict[str, int]()
         parents = {source.rpartition("/")[0] for source, _ in pairs}
@@ -440,7 +443,6 @@ class DHTFileSystem(AsyncFileSystem):
         async def delete(name: str) -> None:
             await store.run(name, store.delete_version(name, copied[name]))
 
-        _refuse_overlaps(pairs)
         await _run_all((check_directory(*pair) for pair in pairs if pair[0] in parents), self.batch_size)
         await _run_all((copy(*pair) for pair in pairs), self.batch_size)
         await _run_all((delete(name) for name in copied), self.batch_size)
@@ -451,6 +453,38 @@ class DHTFileSystem(AsyncFileSystem):
         _check_keywords("cat_file", hints)
         path = self._strip_protocol(path)
         return await self._store.run(path, self._store.content(path, start, end))
+
+    async def _cat_ranges(
+        self,
+        paths: list[str],
+        starts: _Bounds,
+        ends: _Bounds,
+        max_gap: int | None = None,
+        batch_size: int | None = None,
+        on_error: str = "return",
+        **hints: Any,
+    ) -> list[bytes | Exception]:
+        """Returns a range of each path. The ranges of one file come from one version of it, or all fail.
+
+        Nearby ranges are fetched together, whatever `max_gap` says. The inherited method would fetch a chunk for each.
+        """
+        _check_keywords("cat_ranges", hints)
+        files = _slices_by_path(paths, starts, ends)
+        batch_size = _concurrency(batch_size or self.batch_size)
+        slots = asyncio.Semaphore(batch_size)
+        results: dict[int, bytes | Exception] = {}
+
+        async def read(path: str, slices: dict[int, slice]) -> None:
+            try:
+                parts = await self._store.run(path, self._store.contents(path, [*slices.values()], slots))
+                results.update(zip(slices, parts, strict=True))
+            except OSError as error:
+                if on_error != "return":
+                    raise
+                results.update(dict.fromkeys(slices, error))
+
+        await _run_all((read(*file) for file in files.items()), batch_size)
+        return [results[index] for index in range(len(paths))]
 
     async def _pipe_file(
         self, path: str, value: bytes, mode: str = "overwrite", *, ttl_seconds: _Ttl = None, **hints: Any
@@ -703,7 +737,25 @@ async def _run_all(calls: Iterator[Awaitable[object]], batch_size: int | None) -
         for call in calls:
             await call
 
-    await all_of(work() for _ in range(batch_size if batch_size and batch_size > 0 else CONCURRENT_FILES))
+    await all_of(work() for _ in range(_concurrency(batch_size)))
+
+
+def _concurrency(batch_size: int | None) -> int:
+    return batch_size if batch_size and batch_size > 0 else CONCURRENT_FILES
+
+
+def _slices_by_path(paths: list[str], starts: _Bounds, ends: _Bounds) -> dict[str, dict[int, slice]]:
+    """Returns the ranges of a `cat_ranges` call by their normalized paths, and then by their positions in the call."""
+    if not isinstance(paths, list):
+        raise TypeError(f"paths must be a list; got {type(paths).__name__}")
+    bounds = [list(each) if isinstance(each, Iterable) else [each] * len(paths) for each in (starts, ends)]
+    if (counts := [*map(len, bounds)]) != [len(paths)] * 2:
+        raise ValueError(f"starts and ends must each have {len(paths)} items, like paths; got {counts}")
+    normalized = {path: DHTFileSystem._strip_protocol(path) for path in set(paths)}
+    files: dict[str, dict[int, slice]] = {}
+    for index, (path, start, end) in enumerate(zip(paths, *bounds, strict=True)):
+        files.setdefault(normalized[path], {})[index] = slice(start, end)
+    return files
 
 
 def _check_keywords(call: str, given: dict[str, Any], *harmless: str) -> None:
@@ -720,7 +772,7 @@ def _refuse_overlaps(pairs: list[tuple[str, str]]) -> None:
     for source, target in pairs:
         if not source or target.startswith(f"{source}/"):
             raise failure(errno.EINVAL, source, "a directory cannot be moved into itself")
-        if target in sources:
+        if target != source and target in sources:
             raise failure(errno.EINVAL, target, "the target of a move must not be one of its sources")
         if taken.setdefault(target, source) != source:
             raise failure(errno.EINVAL, target, f"{taken[target]!r} and {source!r} cannot be moved to the same path")

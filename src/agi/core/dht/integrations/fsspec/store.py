@@ -31,6 +31,7 @@ from agi.core.dht.errors import (
     VersionConflict,
 )
 from agi.core.dht.integrations.cache_base import KeepsValues
+from agi.core.dht.integrations.fsspec.ranges import Span, merge_ranges
 from agi.core.dht.parts.large import is_collectable, size_of
 from agi.core.dht.parts.reassembly import read_attempts
 from agi.core.dht.protocol.access import prefix_end
@@ -169,17 +170,44 @@ class FileStore(KeepsValues):
 
     async def content(self, path: str, start: int | None, end: int | None) -> bytes:
         """Returns a slice of a file's current content."""
+
+        async def read(entry: Entry) -> bytes:
+            first, last, _ = slice(start, end).indices(size_of(entry.value))
+            return await self.read(path, entry, first, last - first)
+
+        return await self._read_current(path, read)
+
+    async def contents(self, path: str, slices: list[slice], slots: asyncio.Semaphore) -> list[bytes]:
+        """Returns slices of one version of a file. Each read holds one of the slots."""
+
+        async def read(entry: Entry) -> list[bytes]:
+            whole = range(size_of(entry.value))
+            ranges = [whole[each] for each in slices]
+            parts = [b""] * len(ranges)
+
+            async def read_span(span: Span) -> None:
+                async with slots:
+                    data = await self.read(path, entry, span.start, span.stop - span.start)
+                for index in span.indexes:
+                    parts[index] = data[ranges[index].start - span.start : ranges[index].stop - span.start]
+
+            await all_of(map(read_span, merge_ranges(ranges)))
+            return parts
+
+        return await self._read_current(path, read)
+
+    async def _read_current(self, path: str, read: Callable[[Entry], Awaitable[T]]) -> T:
+        """Calls `read` with a file's current entry, and again if the file is replaced meanwhile."""
         for _ in read_attempts("the file"):
             if (entry := await self.entry(path)) is None:  # Zarr asks for many absent chunks, so this saves a scan.
                 raise failure(errno.ENOENT, path)
-            first, last, _ = slice(start, end).indices(size_of(entry.value))
             try:
-                data = await self.read(path, entry, first, last - first)
+                result = await read(entry)
                 break
             except OSError as error:
                 if error.errno != errno.ESTALE:
                     raise
-        return data
+        return result
 
     # --- writing
 
