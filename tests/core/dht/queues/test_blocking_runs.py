@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import dataclasses
+import itertools
 import threading
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
@@ -11,7 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from waiting import HANG_S, blocking_until
 
-from agi.core.dht import TEXT, DHTClient, JobFailed, Json, StepFailed, SyncDHTClient
+from agi.core.dht import TEXT, DHTClient, JobCancelled, JobFailed, Json, StepFailed, SyncDHTClient
 
 pytestmark = pytest.mark.real_time
 
@@ -113,9 +115,119 @@ def test_a_blocking_run_resumes_after_failures(client, serve):
     assert calls == {"postponed": 2, "step": 2, "child": 2, "clean": 1}
 
 
+def test_a_blocking_run_that_swallows_a_wait_still_waits(client, serve):
+    runs = client.queue("runs")
+    ran = []
+
+    def agent(body):
+        job = runs.current_job()
+        try:
+            return job.ask("ok?")
+        except BaseException:  # noqa: BLE001  # That is the mistake under test.
+            with contextlib.suppress(asyncio.CancelledError):
+                job.step("skip", ran.append, "skip")
+            return "skipped"
+
+    serve(runs, agent)
+    run = runs.submit(b"")
+    blocking_until(lambda: run.status().questions)
+    [question] = run.status().questions
+    assert run.answer(question.id, "yes")
+    assert run.result(HANG_S) == "yes"
+    assert not run.answer(question.id, "no")
+    assert not ran
+
+
+def test_every_start_of_a_blocking_run_gets_the_same_values_and_errors(client, serve):
+    runs = client.queue("runs", codec=Json(), tries=1)
+    tools = client.queue("tools", codec=Json(), tries=1)
+    attempts = itertools.count()
+    starts = []
+
+    def agent(body):
+        job = runs.current_job()
+        try:
+            first = job.step("flaky", lambda: 1 / next(attempts))
+        except StepFailed:
+            first = "fallback"
+        large = len(job.step("large", bytes, 3 << 20))
+        renamed = job.step(f"version {len(starts)}", len, starts)
+        children = job.gather("inverses", [2, 0], queue=tools, return_exceptions=True)
+        starts.append([first, large, children[0], type(children[1])])
+        return [renamed, job.ask("late?", timeout=0)]
+
+    serve(runs, agent)
+    serve(tools, lambda number: 1 / number)
+    assert runs.submit(0).result(HANG_S) == [1, None]
+    assert starts == [["fallback", 3 << 20, 0.5, JobFailed]] * 2
+
+
+@pytest.mark.parametrize("ending", ["raise", "fail"])
+def test_a_blocking_step_does_not_run_again_after_its_handler_has_acted(client, serve, ending):
+    runs = client.queue("runs")
+    attempts = itertools.count()
+
+    def agent(body):
+        job = runs.current_job()
+        try:
+            return job.step("ship", lambda: 1 / next(attempts))
+        except StepFailed as error:
+            job.step("refund", int)
+            if ending == "raise":
+                raise
+            return job.fail(error, retry=False)
+
+    serve(runs, agent)
+    run = runs.submit(b"")
+    with pytest.raises(JobFailed, match="the step 'ship' has failed"):
+        run.result(HANG_S)
+    assert run.retry()
+    assert run.result(HANG_S) == 1
+
+
+def test_the_attempts_of_a_blocking_run_count_from_its_last_new_step(client, serve):
+    runs = client.queue("runs", tries=2)
+    attempts = itertools.count()
+
+    def agent(body):
+        job = runs.current_job()
+        try:
+            return [job.step(f"turn {turn}", lambda: 1 // (next(attempts) % 2)) for turn in range(5)]
+        except StepFailed as error:
+            return job.fail(error)
+
+    serve(runs, agent)
+    assert runs.submit(b"").result(HANG_S) == [1] * 5
+
+
+def test_a_cancelled_blocking_run_stores_no_further_step_and_resumes(client, serve):
+    runs = client.queue("runs")
+    ran = []
+
+    def cancel_once(job):
+        ran.append("slow")
+        if len(ran) == 2:
+            runs.handle(job.id).cancel()
+
+    def agent(body):
+        job = runs.current_job()
+        job.step("first", ran.append, "first")
+        job.step("slow", cancel_once, job)
+        job.step("last", ran.append, "last")
+
+    serve(runs, agent)
+    run = runs.submit(b"")
+    with pytest.raises(JobCancelled):
+        run.result(HANG_S)
+    assert run.retry()
+    run.result(HANG_S)
+    assert ran == ["first", "slow", "slow", "last"]
+
+
 @pytest.mark.parametrize(
     ("mistake", "text"),
     [
+        (lambda client, job: [job.step("x", int), job.step("x", int)], "already made a call"),
         (lambda client, job: job.step("x", object), "cannot be stored"),
         (lambda client, job: job.step("x", asyncio.sleep, 0), "takes a plain function"),
         (lambda client, job: job.step("x", job.ask, "y"), "inside a step"),

@@ -10,7 +10,7 @@ from collections import Counter
 import pytest
 from queues.runs_support import WAIT_S, error_of, eventually, questions_of, returning, simulated
 
-from agi.core.dht import InvalidRequest, InvalidValue, Json, NotFound, RunStep, StepFailed
+from agi.core.dht import InvalidRequest, InvalidValue, JobFailed, Json, NotFound, RunStep, StepFailed
 from agi.core.dht.client.queues import runner
 from agi.core.dht.queues import histories
 
@@ -105,8 +105,85 @@ async def test_a_retry_resumes_at_the_step_that_has_failed(agents):
     agents.broken.clear()
     assert await run.retry()
     assert await run.result(WAIT_S) == "b"
-    assert Counter(agents.log) == {"a": 1, "clean": 1, "b": 4}
+    assert Counter(agents.log) == {"a": 1, "clean": 1, "b": 2}
     assert await run.steps() == []
+
+
+@pytest.mark.parametrize("undo", ["step", "steps at once", "gather", "ask"])
+@simulated
+async def test_a_failed_step_does_not_run_again_after_its_handler_has_acted(agents, undo):
+    async def agent(job, body):
+        await job.step("charge", agents.do, "charge")
+        try:
+            return await job.step("ship", agents.do, "ship")
+        except StepFailed:
+            agents.broken.clear()
+            await {
+                "step": lambda: job.step("refund", returning, None),
+                "steps at once": lambda: asyncio.gather(*(job.step(name, returning, None) for name in "ab")),
+                "gather": lambda: job.gather("refund", ["refund"], queue=agents.tools),
+                "ask": lambda: job.ask("refunded?", timeout=1),
+            }[undo]()
+            raise
+
+    agents.broken.add("ship")
+    agents.serve(agent)
+    run = await agents.runs.submit(0)
+    assert "the step 'ship' has failed" in await error_of(run)
+    assert agents.log.count("ship") == 1
+    assert await run.retry()
+    assert await run.result(WAIT_S) == "ship"
+
+
+@simulated
+async def test_a_step_that_is_cancelled_before_it_runs_has_not_acted(agents):
+    failed = asyncio.Event()
+
+    async def fail_once():
+        if not failed.is_set():
+            failed.set()
+            raise ConnectionError
+
+    async def other(job):
+        await failed.wait()
+        await job.step("other", agents.do, "other")
+
+    async def agent(job, body):
+        async with asyncio.TaskGroup() as group:
+            group.create_task(job.step("flaky", fail_once))
+            group.create_task(other(job))
+        return "done"
+
+    agents.serve(agent)
+    assert await (await agents.runs.submit(0)).result(WAIT_S) == "done"
+    assert agents.log == ["other"]
+
+
+@pytest.mark.parametrize("kind", ["step", "gather"])
+@simulated
+async def test_one_retry_resumes_calls_that_have_failed_together_but_none_that_was_handled(agents, kind):
+    def call(job, name):
+        return job.step(name, agents.do, name) if kind == "step" else job.gather(name, [name], queue=agents.tools)
+
+    async def agent(job, body):
+        try:
+            await call(job, "card")
+        except (StepFailed, JobFailed):
+            await job.step("bank", agents.do, "bank")
+        try:
+            await asyncio.gather(call(job, "a"), call(job, "b"))
+        finally:
+            await asyncio.sleep(1)
+            await job.step("clean", agents.do, "clean")
+
+    agents.broken |= {"card", "a", "b"}
+    agents.serve(agent)
+    run = await agents.runs.submit(0)
+    await error_of(run)
+    agents.broken.clear()
+    assert await run.retry()
+    await run.result(WAIT_S)
+    assert Counter(agents.log) == {"card": 1, "bank": 1, "a": 2, "b": 2, "clean": 1}
 
 
 @simulated

@@ -10,7 +10,7 @@ from unittest import mock
 
 import pytest
 from queues import test_run_calls as calls
-from queues.runs_support import WAIT_S, questions_of, simulated
+from queues.runs_support import WAIT_S, error_of, questions_of, simulated
 
 from agi.core.dht import DHTError, Json, StepFailed
 from agi.core.dht.client.queues.runner import Runner
@@ -192,6 +192,74 @@ async def test_only_the_last_attempt_adds_to_the_history(agents, late):
     assert set(returned) == {"new" if late == "step" else "old"}
 
 
+async def fails_for_good(agents, ending, point):
+    """Kills the worker of a run that undoes its work at this write. Returns whether it has made that many."""
+    shipped = []
+    refunded = []
+
+    async def ship():
+        if refunded:
+            shipped.append(True)
+            return
+        raise ConnectionError
+
+    async def refund():
+        refunded.append(True)
+
+    async def work(client):
+        runs = client.queue(f"orders {point}", lease=LEASE_S, tries=9)
+
+        async def agent(body):
+            job = runs.current_job()
+            try:
+                await job.step("ship", ship)
+            except StepFailed as error:
+                await job.step("refund", refund)
+                if ending == "raise":
+                    raise
+                await job.fail(error, retry=False)
+
+        await runs.work(agent)
+
+    network = agents.cluster.network
+    policy = network.policy
+    first, second = f"first{point}", f"second{point}"
+    writes = itertools.count()
+
+    def strike(source, target, message):
+        if source == first and type(message).__name__ in WRITES and next(writes) == point:
+            agents.sim.hosts[first].kill()
+        return policy(source, target, message)
+
+    run = await agents.client.queue(f"orders {point}").submit(b"")
+    network.policy = strike
+    in_new_process(agents.cluster, first, work)
+    in_new_process(agents.cluster, second, work, delay_s=1)
+    assert "'ship' has failed" in await error_of(run)
+    network.policy = policy
+    assert not shipped
+    assert await run.retry()
+    await run.result(WAIT_S)
+    assert shipped == [True]
+    for name in {first, second} & agents.sim.hosts.keys():
+        agents.sim.hosts[name].kill()
+    return next(writes) > point
+
+
+@pytest.mark.parametrize("ending", ["raise", "fail"])
+@simulated
+async def test_no_crash_repeats_a_step_whose_handler_has_acted(agents, ending):
+    agents.serve(None)
+    point = 0
+    while await fails_for_good(agents, ending, point):
+        point += 1
+    assert point > 5
+
+
+async def forgets_before_it_fails(self, error, final=None, forget=Runner.forget):
+    await forget(self, error)
+
+
 async def saves_nothing_before_a_wait(self, *, with_failures):
     pass
 
@@ -221,6 +289,10 @@ MUTANTS = {
     ),
     "J22: a step returns before it is stored": ((Runner, "_save", saves_nothing_before_a_wait), killed_at_many_writes),
     "J22: a handled failure is not stored": ((Runner, "_save", saves_no_failures), killed_at_many_writes),
+    "J22: a failure is forgotten before the job fails": (
+        (Runner, "forget", forgets_before_it_fails),
+        partial(test_no_crash_repeats_a_step_whose_handler_has_acted, ending="raise"),
+    ),
     "J23: children come before the wait": ((Runner, "_suspend", submits_before_the_wait), killed_at_many_writes),
     "J24: an answer goes to any open question": (
         (stored_runs.Runs, "answer", answers_any_question),
@@ -235,6 +307,6 @@ MUTANTS = {
 @pytest.mark.parametrize("mutant", MUTANTS)
 def test_a_broken_rule_is_found(mutant):
     patch, test = MUTANTS[mutant]
-    with mock.patch.object(*patch), pytest.raises((AssertionError, DHTError)):
+    with mock.patch.object(*patch), pytest.raises((AssertionError, DHTError, pytest.fail.Exception)):
         test()
     free_clients()  # The error's traceback has kept the clients of killed workers beyond their simulation.

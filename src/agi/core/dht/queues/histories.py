@@ -74,7 +74,7 @@ class Call(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=0):
 
 
 class Answer(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=1):
-    """The entry that closes a question. Whoever answers need not read the history to write it."""
+    """The entry that closes a question. It can be written without reading the history."""
 
     question: bytes
     outcome: Outcome

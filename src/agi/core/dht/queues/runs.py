@@ -104,12 +104,14 @@ class Runs:
         entries: Sequence[Call | Answer],
         is_wanted: Callable[[JobRecord], bool],
         first: History | None = None,
+        then: Callable[[JobRecord], JobRecord] = lambda record: record,
     ) -> tuple[bool, JobRecord | None]:
-        """Adds entries to a job's history, or to `first` if it has none, unless its record no longer wants them.
-        Returns whether it has, and the record. After a lost reply they may be added twice, which changes nothing."""
+        """Adds entries to a job's history, or to `first` if it has none, unless its record no longer wants them. The
+        same write applies `then`. Returns whether it has added them, and the record. After a lost reply they may be
+        added twice, which changes nothing."""
 
         def extended(old: History | None, new: History, record: JobRecord) -> JobRecord:
-            return replace(record, history=new) if record.history == old and is_wanted(record) else record
+            return then(replace(record, history=new)) if record.history == old and is_wanted(record) else record
 
         record: JobRecord | None = known
         while record is not None and is_wanted(record):

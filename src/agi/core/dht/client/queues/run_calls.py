@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import sys
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Mapping, Set
 from contextlib import asynccontextmanager
 from contextvars import ContextVar, copy_context
@@ -61,7 +62,7 @@ class RunCalls:
         async with self._calling(name):
             codecs = JobCodecs(result=codec)
             self._caller.check_function(function)
-            call = await self._caller.on_loop(self._runner.begin_step(name))
+            call = await self._caller.on_loop(self._runner.begin_step(name, sys.exception()))
             if call is None:
                 outcome, cause = await self._run(name, partial(function, *args), codecs)
                 call = await self._caller.on_loop(self._runner.end_step(name, outcome))

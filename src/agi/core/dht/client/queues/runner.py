@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
-from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any, NamedTuple, NoReturn
@@ -23,6 +23,7 @@ from agi.core.dht.client.queues.consumer import Consumer, Delivery, outcome_of
 from agi.core.dht.client.queues.descriptions import DescribedFailure, log_failure
 from agi.core.dht.client.queues.postponing import Postponement
 from agi.core.dht.client.queues.results import KeyedBody
+from agi.core.dht.client.queues.run_failures import RunFailures
 from agi.core.dht.client.queues.submissions import JobOptions, Submitter
 from agi.core.dht.client.queues.worker import POLL_S
 from agi.core.dht.errors import DHTError, InvalidRequest, JobCancelled, JobFailed, JobLost, NotFound, StepFailed
@@ -74,11 +75,9 @@ class Runner:
         self._calls: dict[str, Call] = {}
         self._made: set[str] = set()
         """The names of the calls in this attempt."""
-        self._noted: set[str] = set()
-        """Those whose outcomes are new."""
         self._unsaved: dict[str, Call] = {}
         """Those that a later write stores. Until then, nothing stored depends on them."""
-        self._raised: dict[BaseException, Call] = {}
+        self._failures = RunFailures()
         self._lock = asyncio.Lock()
         self._callers: dict[str, asyncio.Task[Any] | None] = {}
         """The task of each call in progress. Those that are not `_waits` keep the function from being cancelled."""
@@ -90,13 +89,20 @@ class Runner:
 
     # --- the calls
 
-    async def begin_step(self, name: str) -> Call | None:
-        """Returns a step that has ended. Otherwise the caller runs it, and calls `end_step` or `leave`."""
+    async def begin_step(self, name: str, handled: BaseException | None) -> Call | None:
+        """Returns a step that has ended. Otherwise the caller runs it, and calls `end_step` or `leave`.
+
+        Args:
+            handled: the exception that the function is handling.
+        """
         call = await self._begin(name, "step")
         if call is not None and call.has_ended:
             return self._end(call)
-        if any(each.failures for each in self._unsaved.values()):
+        failed = [each for each in self._unsaved.values() if each.failures]
+        self._failures.step_begins(failed, handled)
+        if failed:
             await self._save(with_failures=True)  # This step may act on them.
+            self._failures.act_on(failed)
         return None
 
     async def end_step(self, name: str, outcome: Outcome) -> Call:
@@ -176,7 +182,7 @@ class Runner:
         """Returns the error that a call raises or returns for an outcome. Safe in any thread."""
         kind = StepFailed if call.kind == "step" else JobFailed if outcome.kind == "failed" else JobCancelled
         error: DHTError = kind(outcome.value.decode())
-        self._raised[error] = call
+        self._failures.raised[error] = call
         return error
 
     async def _begin(self, name: str, kind: CallKind) -> Call | None:
@@ -208,6 +214,7 @@ class Runner:
             if self._first.history is None:
                 await require(self._manager.core, RUNS)
             self._calls = await self._runs.calls(self._first)
+            self._failures.act_on(call for call in self._calls.values() if call.failures)
             self._is_loaded = True
 
     def _end(self, call: Call) -> Call:
@@ -247,7 +254,6 @@ class Runner:
 
     def _note(self, call: Call) -> Call:
         self._calls[call.name] = self._unsaved[call.name] = call
-        self._noted.add(call.name)
         return call
 
     async def _save(self, *, with_failures: bool) -> None:
@@ -282,18 +288,22 @@ class Runner:
         for key, value in self._runs.chunk_values(self._first, chunks).items():
             put_fresh(tx, key, value)
 
-    async def forget(self, error: BaseException | None) -> list[Call]:
-        """Makes the next attempt repeat the calls whose failures have caused this error. Returns them."""
-        causes = [self._raised[each] for each in _causes(error) if each in self._raised]
-        if not causes:
-            return []
+    async def forget(self, error: BaseException | None, final: DescribedFailure | None = None) -> None:
+        """Makes the next start repeat the calls whose failures have caused this error.
+
+        Args:
+            final: the error with which the job is about to fail. The same write then fails it, because a crash between
+                two would make it start again by itself.
+        """
         async with self._lock:
-            saved = {call.name: call.without_failures() for call in causes if call.name not in self._unsaved}
-            if saved:
-                await self._add([*saved.values()])
-            for call in causes:
+            stored = [call.without_failures() for call in self._failures.stored_with(error)]
+            if stored and final is None:
+                await self._add(stored)
+            elif stored and final is not None:
+                fail = self._attempt.failing(str(final), final.traceback)
+                await self._runs.extend(self._attempt.latest, stored, self._owns, self._history, then=fail)
+            for call in self._failures.causes(error):
                 self._unsaved.pop(call.name, None)
-        return causes
 
     # --- the end of the function
 
@@ -349,14 +359,11 @@ class Runner:
         if self._is_waiting:
             await self._finish(self._suspend())
             return "it waits"
-        causes = await self.forget(error)
-        if any(call.name not in self._noted for call in causes):  # This attempt has not tried them.
-            await self._finish(self._delivery.postpone(0))
-            return "it starts again"
-        if error is None or not any(call.kind == "gather" for call in causes):
-            return None
-        # The child has used up its own attempts.
-        return log_failure(error, self._first.name, self._delivery.steps.keys.name).as_final()
+        final = None
+        if error is not None and self._failures.is_final(error):
+            final = log_failure(error, self._first.name, self._delivery.steps.keys.name).as_final()
+        await self.forget(error, final)
+        return final
 
     async def _give_way(self) -> None:
         """Keeps this copy of the job's entry (Q3) until the other attempt has ended. If it were delivered again sooner,
@@ -430,15 +437,3 @@ async def _outcome_of_child(records: JobRecords, call: Call, child: bytes, recor
         with suppress(NotFound):
             return runs.outcome_of(Result(record.result.is_bytes, await records.value_of(record)))
     return Outcome("failed", f"{what} has expired or was deleted".encode())
-
-
-def _causes(error: BaseException | None) -> Iterator[BaseException]:
-    """Leaves out `__context__`, because a function that fails while it handles a failure has acted on that."""
-    left = [error]
-    seen = set()
-    while left:
-        each = left.pop()
-        if each is not None and id(each) not in seen:
-            seen.add(id(each))
-            yield each
-            left += [each.__cause__, *(each.exceptions if isinstance(each, BaseExceptionGroup) else ())]
