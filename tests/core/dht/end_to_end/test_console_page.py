@@ -6,18 +6,18 @@ import asyncio
 import contextlib
 import json
 import os
-import shutil
 import sys
 from collections.abc import AsyncIterator
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
 from unittest import mock
 from urllib.parse import quote
 
 import pytest
 from certificates import Certificates
 from cluster import CLOCK, LOST, Cluster
+from end_to_end import browser_support
+from end_to_end.browser_support import BROWSER, FLAGS
 from waiting import HANG_S
 
 from agi.core.dht.client import DHTClient
@@ -28,16 +28,6 @@ from agi.core.dht.node.http.server import HttpServer
 from agi.core.dht.protocol.access import Principal
 from agi.core.dht.protocol.roles import Role, RoleCommand, pack
 
-BROWSER = next(filter(None, map(shutil.which, ("chromium", "chromium-browser", "google-chrome"))), None)
-FLAGS = (
-    "--headless",
-    "--disable-gpu",
-    "--disable-quic",
-    "--no-first-run",
-    "--disable-background-networking",
-    "--disable-component-update",
-    "--disable-sync",
-)
 DUMP = ("--enable-logging=stderr", "--virtual-time-budget=5000", "--dump-dom")
 WAIT_S = 60.0
 
@@ -105,40 +95,16 @@ async def test_every_view_shows_its_metrics(tmp_path: Path) -> None:
         changes.cancel()
 
 
-class Tab:
-    """A browser tab, driven through the DevTools protocol on the browser's pipes."""
+class Tab(browser_support.Tab):
+    """A tab that shows the console."""
 
-    def __init__(self, process: asyncio.subprocess.Process) -> None:
-        self._process = process
-        self._number = 0
-        self.session = {}
-        self.server: HttpServer | None = None
-
-    async def call(self, method: str, **params: Any) -> Any:
-        assert self._process.stdin is not None
-        assert self._process.stdout is not None
-        self._number += 1
-        request = {"id": self._number, "method": method, "params": params, **self.session}
-        self._process.stdin.write(json.dumps(request).encode() + b"\0")
-        async with asyncio.timeout(WAIT_S):
-            while (reply := json.loads((await self._process.stdout.readuntil(b"\0"))[:-1])).get("id") != self._number:
-                assert reply.get("method") != "Runtime.exceptionThrown", reply
-        return reply.get("result", {})  # A call fails while the page is loading.
-
-    async def run(self, script: str) -> Any:
-        return (await self.call("Runtime.evaluate", expression=script)).get("result", {}).get("value")
+    server: HttpServer | None = None
 
     async def click(self, text: str) -> None:
         """Clicks the link or button with this text."""
         found = f"[...document.querySelectorAll('a, button')].find((each) => each.innerText === {json.dumps(text)})"
         confirm = "window.confirm = (question) => window.asked = question"
         assert await self.run(f"{confirm}; {found}.focus({{preventScroll: true}}); {found}.click(); true"), text
-
-    async def until(self, condition: str) -> None:
-        until = CLOCK.monotonic() + WAIT_S
-        while not await self.run(f"Boolean({condition})"):
-            assert CLOCK.monotonic() < until, f"{condition}: {await self.run('document.body.innerText')}"
-            await asyncio.sleep(0.05)
 
     async def resize(self, width: int) -> None:
         await self.call(
@@ -198,30 +164,10 @@ async def _tab(cluster: Cluster, profile: Path, who: Principal | None = None) ->
 
 @contextlib.asynccontextmanager
 async def _browser(url: str, profile: Path) -> AsyncIterator[Tab]:
-    assert BROWSER is not None
-    more = ("--no-sandbox",) if os.geteuid() == 0 else ()
-    process = await asyncio.create_subprocess_exec(
-        *("sh", "-c", 'exec "$@" 3<&0 4>&1 </dev/null >/dev/null 2>&1', "sh", BROWSER, *FLAGS, *more),
-        *("--remote-debugging-pipe", f"--user-data-dir={profile}"),
-        stdin=asyncio.subprocess.PIPE,
-        stdout=asyncio.subprocess.PIPE,
-        limit=1 << 24,
-    )
-    try:
-        tab = Tab(process)
-        target = await tab.call("Target.createTarget", url=url)
-        tab.session = await tab.call("Target.attachToTarget", targetId=target["targetId"], flatten=True)
-        await tab.call("Runtime.enable")
+    async with browser_support.browser(url, profile, Tab) as tab:
         await tab.resize(1280)
         await tab.shows(None, "reads per second")
         yield tab
-    finally:
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(HANG_S):
-                await process.communicate(b"")  # The browser exits when its input ends.
-        if process.returncode is None:
-            process.kill()
-            await process.wait()
 
 
 ORDER = '{"customer":731904462018837261,"price":10.10,"a":[],"a":"x, \\"y\\""}'
