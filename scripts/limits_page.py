@@ -39,7 +39,7 @@ from agi.core.dht.observability import background_writer, log_rotation, renderin
 from agi.core.dht.protocol import admission, roles
 from agi.core.dht.protocol.formats import vectors
 from agi.core.dht.protocol.registers import consensus as registers
-from agi.core.dht.protocol.registers import locks, queues, slot_table, transaction_terms
+from agi.core.dht.protocol.registers import locks, queue_groups, queues, slot_table, transaction_terms
 from agi.core.dht.protocol.registers import streams as stream_commands
 from agi.core.dht.protocol.replication import group_commit, merkle
 from agi.core.dht.queues import additions, arguments, cancelled, entries, gates, histories, records, runs, slots
@@ -155,6 +155,8 @@ A queue can be of any length. Each is coordinated through one key, so use severa
 | `lease` | {queue.LEASE_S_MIN:g} s to {locks.LEASE_MS_MAX // HOUR_MS} hours | `InvalidTTL` |
 | `concurrency` of a worker | {queue.CONCURRENCY_MAX:,} | `InvalidRequest` |
 | `set_limits` | **In practice** a queue with a rate limit starts 500 to 900 jobs a second. Hard limit: {arguments.RUNNING_MAX:,} running jobs; from one start a day to {arguments.PER_SECOND_MAX:,} a second | `InvalidRequest` |
+| Length of a group's name | {arguments.GROUP_BYTES_MAX} bytes | `InvalidRequest` |
+| [Groups](api.md#groups-of-jobs) with waiting or running jobs | {queue_groups.GROUPS_MAX} per queue and priority | further groups share {queue_groups.SHARED_LISTS} lists, each with the share and the limit of one group |
 | Schedules per queue | {periodic.SCHEDULES_MAX} | `InvalidRequest` |
 | Length of a schedule's name | {periodic.SCHEDULE_NAME_BYTES_MAX} bytes | `InvalidKey` |
 | Size of a schedule's job | **In practice** three of the largest may be due together; 30 take 25 s. Hard limit: {size(periodic.PERIODIC_BODY_BYTES_MAX)} | `InvalidRequest` |

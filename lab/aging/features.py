@@ -34,6 +34,7 @@ SLOW = {
     "fences": 24,
     "queue_names": 24,
     "submitted_jobs": 24,
+    "job_groups": 24,
     "deleted_queues": 24,
 }
 """The features whose garbage is kept by design, and for how many hours. They cannot level off in a run of less than
@@ -158,6 +159,22 @@ async def submitted_jobs(client: DHTClient, n: int) -> None:
     await queue.handle(handles[0].id).result(WAIT_S)
     await queue.drop_dead()
     await queue.set_limits()
+
+
+@feature
+async def job_groups(client: DHTClient, n: int) -> None:
+    queue = client.queue("groups", tries=1)
+
+    async def run(body: bytes) -> int:
+        return int(body)
+
+    await queue.set_limits(running_per_group=1)
+    await queue.submit_many([b"1", b"fails", b" " * 600 + b"1"], group=f"busy {n}", result_ttl=TTL_S)
+    await queue.submit(b"1", group=f"delayed {n}", delay=0.05, result_ttl=TTL_S)
+    await (await queue.submit(b"1", group=f"cancelled {n}", result_ttl=TTL_S)).cancel()
+    await queue.work(run, concurrency=2, idle=0.1)
+    await queue.drop_dead()
+    assert not (await queue.status()).groups
 
 
 @feature

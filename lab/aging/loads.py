@@ -217,6 +217,14 @@ async def submitted_jobs(client: DHTClient, name: str) -> None:
     await queue.status()
 
 
+@load(_echo)
+async def job_groups(client: DHTClient, name: str) -> None:
+    queue = client.queue("job_groups")
+    for group in (name, name[0]):  # One is new each time, and the callers share the other.
+        handles = await queue.submit_many([b""] * 2, group=group, result_ttl=WAIT_S)
+    await handles[-1].result(WAIT_S)
+
+
 async def _fail(client: DHTClient, queue: Queue, body: bytes) -> None:
     await queue.current_job().fail("on purpose", retry=False)
 

@@ -5,8 +5,11 @@ disagrees.
 
 - A job may start once it is due, unless it is cancelled or running, or the queue is paused or at a limit.
 - A job with dependencies is due once all of them are done, and never if one fails or is cancelled.
-- No job starts while one of a higher priority is waiting, or one of its own priority that was enqueued earlier. A
-  delayed job takes its place when a worker next takes a job of its lane.
+- No job starts while one of a higher priority may start, or one of its own priority and group that was enqueued
+  earlier. A delayed job takes its place when a worker next takes a job of its lane. Once a queue has groups, the jobs
+  from `add` have no order with the submitted ones.
+- No job starts while another group of its lane has a waiting job and fewer running ones. The jobs without a group form
+  one group, to which `running_per_group` does not apply. That limit counts each lane separately.
 - `running` counts the functions that are running. A thread past its time limit counts for the grace period, and a dead
   worker's job until its lease expires.
 - Two starts are at least the rate limit's interval apart. If the limit changes between them, the highest rate counts.
@@ -51,6 +54,7 @@ class Rules:
     running: float = math.inf
     interval_s: float = 0.0
     is_paused: bool = False
+    running_per_group: float = math.inf
 
 
 @dataclass(slots=True)
@@ -73,6 +77,10 @@ class Waiting:
     cancelled: float = math.inf
     is_timed: bool = False
     is_recovered: bool = False
+    group: str = ""
+
+    def is_beside(self, other: Waiting) -> bool:
+        return (self.lane, self.group) == (other.lane, other.group)
 
 
 @dataclass(slots=True)
@@ -84,6 +92,7 @@ class Running:
     counts: float = math.inf
     may_count: float = math.inf
     is_last_attempt: bool = False
+    started: float = 0.0
 
 
 @dataclass(slots=True)
@@ -128,11 +137,17 @@ class ReferenceQueue:
         self._done: set[str] = set()
         self._overtaken: list[tuple[Waiting, Waiting, float]] = []
         """Each job that was waiting when one behind it started, with that job and the time."""
+        self._passed_over: list[tuple[Waiting, Running, int]] = []
+        """Each job that was waiting when one of another group started, with that start and its group's count."""
+        self._recent: list[Running] = []
+        """The running jobs, and those that have just ended."""
+        self._has_groups = False
 
     # --- dependencies
 
-    def blocking(self, name: str, lane: str, after: Collection[str], now: float) -> None:
-        self.waiting[name] = Waiting(name, lane, math.inf)
+    def blocking(self, name: str, lane: str, after: Collection[str], now: float, group: str = "") -> None:
+        self.waiting[name] = Waiting(name, lane, math.inf, group=group)
+        self._has_groups |= bool(group)
         self._blocked[name] = set(after) - self._done
         self._unblock(now)
 
@@ -164,8 +179,9 @@ class ReferenceQueue:
 
     # --- producers and operators
 
-    def enqueuing(self, name: str, lane: str, delay_s: float, now: float) -> None:
-        self.waiting[name] = Waiting(name, lane, now + delay_s, is_timed=delay_s > 0)
+    def enqueuing(self, name: str, lane: str, delay_s: float, now: float, group: str = "") -> None:
+        self.waiting[name] = Waiting(name, lane, now + delay_s, is_timed=delay_s > 0, group=group)
+        self._has_groups |= bool(group)
         self.changed_at = now
 
     def enqueued(self, name: str, delay_s: float, now: float) -> None:
@@ -215,6 +231,8 @@ class ReferenceQueue:
         if now > job.cancelled + SLACK_S:
             raise Violation("cancelled", f"{name} started {now - job.cancelled:.2f} s after its cancellation")
         self._check_limits(name, now)
+        run = Running(job, worker, started=now)
+        self._check_group(run, now)
         self._check_order(job, now)
         for other in self.waiting.values():
             if other.lane == job.lane and other.ready < now - SLACK_S and other.name not in self.schedules:
@@ -224,8 +242,8 @@ class ReferenceQueue:
         self._last_possible_start = max(now, self._last_possible_start)
         self._overdue_since = math.inf
         self.changed_at = now
-        run = Running(job, worker)
         self.running.append(run)
+        self._recent.append(run)
         return run
 
     def _tick(self, key: str, now: float) -> Waiting:
@@ -253,13 +271,44 @@ class ReferenceQueue:
         if now - self._last_start < self._interval_s - JITTER_S:
             raise Violation("rate", f"{name} started {now - self._last_start:.2f} s after another, under {possible}")
 
+    def _check_group(self, run: Running, now: float) -> None:
+        job = run.job
+        beside = [each for each in self.running if each.counts > now and each.job.is_beside(job)]
+        most = max(rules.running_per_group for rules in self._possible_rules(now))
+        if job.group and len(beside) >= most:
+            names = [each.job.name for each in beside]
+            raise Violation("group limit", f"{job.name} started beside {names}, with running_per_group={most}")
+        if count := sum(each.started < now - SLACK_S for each in beside):
+            rivals = (each for each in self.waiting.values() if each.lane == job.lane and each.group != job.group)
+            self._passed_over += [(each, run, count) for each in rivals if each.placed < now - SLACK_S]
+
+    def _possibly_running(self, job: Waiting, since: float) -> int:
+        """Returns how many jobs of this one's lane and group may have counted at some time after `since`."""
+        return sum(run.may_count > since and run.job.is_beside(job) for run in self._recent)
+
+    def _may_be_capped(self, job: Waiting, since: float) -> bool:
+        least = min(rules.running_per_group for rules in self._possible_rules(since))
+        return bool(job.group) and self._possibly_running(job, since) >= least
+
+    def _is_still_waiting(self, job: Waiting) -> bool:
+        return self.waiting.get(job.name) is job and job.ready < math.inf and not self._is_recovering
+
+    def _check_shares(self, now: float) -> None:
+        while self._passed_over and self._passed_over[0][1].started < now - SLACK_S:
+            other, run, count = self._passed_over.pop(0)
+            since = run.started - SLACK_S
+            has_fewer = self._possibly_running(other, since) < count and not self._may_be_capped(other, since)
+            if has_fewer and self._is_still_waiting(other):
+                raise Violation("share", f"{run.job.name} started beside {count} of its group, before {other.name}")
+
     def _check_order(self, job: Waiting, now: float) -> None:
         if self._is_recovering or job.is_recovered:
             return
         for other in self.waiting.values():
             rank = RANKS[other.lane]
             own_rank = RANKS[job.lane]
-            if other.ready < now - SLACK_S and (rank < own_rank or (rank == own_rank and other.placed < job.earliest)):
+            is_in_line = other.is_beside(job) if self._has_groups else rank == own_rank
+            if other.ready < now - SLACK_S and (rank < own_rank or (is_in_line and other.placed < job.earliest)):
                 # Both may have been chosen together, so this is wrong only if the other is still waiting later.
                 self._overtaken.append((other, job, now))
 
@@ -273,7 +322,9 @@ class ReferenceQueue:
         job = run.job
         name = job.name.partition("@")[0]
         if retry_s is not None:
-            self.waiting[job.name] = Waiting(job.name, job.lane, now, run.may_count + retry_s, is_timed=True)
+            self.waiting[job.name] = Waiting(
+                job.name, job.lane, now, run.may_count + retry_s, is_timed=True, group=job.group
+            )
         elif name in self.schedules and not self.schedules[name].overlap:
             self._expect_tick(name, self.schedules[name].certain_tick_after(run.may_count))
 
@@ -299,9 +350,12 @@ class ReferenceQueue:
 
     # --- what must happen
 
-    def has_running_limit(self, now: float) -> bool | None:
-        """Returns whether the number of running jobs is limited, or None if that is just changing."""
-        answers = {rules.running < math.inf for rules in self._possible_rules(now)}
+    def has_running_limit(self, now: float, group: str = "") -> bool | None:
+        """Returns whether the number of this group's running jobs is limited, or None if that is just changing."""
+        answers = {
+            min(rules.running, rules.running_per_group if group else math.inf) < math.inf
+            for rules in self._possible_rules(now)
+        }
         return answers.pop() if len(answers) == 1 else None
 
     def next_job(self, now: float) -> Waiting | None:
@@ -310,7 +364,7 @@ class ReferenceQueue:
         count = sum(run.may_count > now for run in self.running)
         if any(rules.is_paused or count >= rules.running for rules in possible) or now < self._allowed_at(now):
             return None
-        ready = (job for job in self.waiting.values() if job.ready <= now)
+        ready = (job for job in self.waiting.values() if job.ready <= now and not self._may_be_capped(job, now))
         return min(ready, key=lambda job: (job.is_timed, RANKS[job.lane], job.placed), default=None)
 
     def is_quiet(self, now: float) -> bool:
@@ -325,9 +379,12 @@ class ReferenceQueue:
     def check_progress(self, now: float) -> None:
         """Checks that no job has waited too long. Call it regularly."""
         self.running = [run for run in self.running if run.may_count > now]
+        self._recent = [run for run in self._recent if run.may_count > now - START_S]
+        self._check_shares(now)
         while self._overtaken and self._overtaken[0][2] < now - SLACK_S:
-            other, started, _ = self._overtaken.pop(0)
-            if self.waiting.get(other.name) is other and other.ready < math.inf and not self._is_recovering:
+            other, started, at = self._overtaken.pop(0)
+            is_excused = not other.is_beside(started) and self._may_be_capped(other, at - SLACK_S)
+            if self._is_still_waiting(other) and not is_excused:
                 kind = "order" if RANKS[other.lane] == RANKS[started.lane] else "priority"
                 raise Violation(kind, f"{started.name} started before {other.name}")
         job = self.next_job(now)

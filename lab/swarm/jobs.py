@@ -17,6 +17,9 @@ MAPPED = 12
 DAY_S = 86400.0
 
 
+GROUPS = (None, None, "acme", "bolt", "cask")
+
+
 def _queue(caller: Caller) -> Queue:
     return caller.client.queue("submitted", lease=max(1.0, caller.timeout))
 
@@ -28,11 +31,15 @@ async def follow_jobs(caller: Caller) -> None:
     bodies = [caller.value() for _ in range(3)]
 
     async def run(body: bytes) -> bytes:
-        await queue.current_job().report(len(body))
+        job = queue.current_job()
+        if job.id in wanted and job.group != group:
+            caller.world.find("model", f"job {job.id} of the group {group} runs in {job.group}")
+        await job.report(len(body))
         return body
 
-    handles = await queue.submit_many(bodies[:2], priority=rng.choice(PRIORITIES), timeout=caller.timeout)
-    handles.append(await queue.submit(bodies[2], delay=rng.choice((0.0, 0.1)), timeout=caller.timeout))
+    group = rng.choice(GROUPS)
+    handles = await queue.submit_many(bodies[:2], priority=rng.choice(PRIORITIES), group=group, timeout=caller.timeout)
+    handles.append(await queue.submit(bodies[2], group=group, delay=rng.choice((0.0, 0.1)), timeout=caller.timeout))
     wanted = {handle.id: body for handle, body in zip(handles, bodies, strict=True)}
     cancelled = handles[0].id if await queue.handle(handles[0].id).cancel() else None
     with contextlib.suppress(TimeoutError):  # Other callers may never let it become idle.
@@ -211,7 +218,7 @@ async def run_agent(caller: Caller) -> None:
         expect(returned, "found", found := await job.gather("found", [b"1", b"2"]))
         return await job.ask("answer", found)
 
-    handle = await queue.submit(b"run", timeout=caller.timeout)
+    handle = await queue.submit(b"run", group=caller.rng.choice(GROUPS), timeout=caller.timeout)
     worker = asyncio.create_task(queue.work(run, concurrency=2, grace=0.01))
     try:
         async with caller.patience():
@@ -239,7 +246,9 @@ async def run_agent(caller: Caller) -> None:
 async def configure_queue(caller: Caller) -> None:
     queue = _queue(caller)
     rng = caller.rng
-    await queue.set_limits(running=rng.choice((None, 1, 3)), per_second=rng.choice((None, 100)))
+    await queue.set_limits(
+        running=rng.choice((None, 1, 3)), per_second=rng.choice((None, 100)), running_per_group=rng.choice((None, 1))
+    )
     running = (await queue.limits()).running
     if running not in (None, 1, 3):
         caller.world.find("model", f"the queue has a limit of {running}, which nobody has set")

@@ -41,6 +41,8 @@ FEATURES = (
 )
 RARE_FEATURES = ("burst", "many schedules", "sparse", "late limit", "map", "graph")
 """These are chosen less often, because they take longer to simulate or leave few calls."""
+GROUP_FEATURES = ("groups", "group limit")
+GROUPS = ("", "acme", "acme", "bolt", "cask")
 PROGRAM_S = 30.0
 CHECK_S = 0.05
 TRIES = 2
@@ -78,6 +80,7 @@ class PlannedJob:
     is_cancelled: bool = False
     is_over: bool = False
     ended: float = math.inf
+    group: str = ""
 
 
 class QueueProgram:
@@ -179,6 +182,7 @@ class QueueProgram:
             "many schedules": self._schedule_many,
             "running": self._set_limits,
             "rate": self._set_limits,
+            "group limit": self._set_limits,
             "pause": self._pause,
         }
         chosen = [step for name, step in steps.items() if name in self._features]
@@ -206,6 +210,9 @@ class QueueProgram:
     def _lane(self) -> str:
         return self._rng.choice(("high", "normal", "normal", "low") if "priorities" in self._features else ("normal",))
 
+    def _group(self, lane: str) -> str:
+        return self._rng.choice(GROUPS) if lane and "groups" in self._features else ""
+
     async def _enqueue(self, queue: Queue) -> None:
         rng = self._rng
         features = self._features
@@ -219,13 +226,15 @@ class QueueProgram:
 
     async def _send(self, queue: Queue, jobs: list[PlannedJob], delay_s: float) -> list[str]:
         lane = jobs[0].lane
+        group = self._group(lane)
         named = {f"{lane or 'added'}{next(self._numbers)}": job for job in jobs}
         self._jobs |= named
-        self._note(f"enqueue {' '.join(list(named)[:5])} of {len(named)}, after {delay_s} s")
-        for name in named:
-            self._reference.enqueuing(name, lane, delay_s, self._sim.now)
+        self._note(f"enqueue {' '.join(list(named)[:5])} of {len(named)} for {group!r}, after {delay_s} s")
+        for name, job in named.items():
+            job.group = group
+            self._reference.enqueuing(name, lane, delay_s, self._sim.now, group)
         if lane:
-            handles = await queue.submit_many(map(str.encode, named), priority=lane, delay=delay_s)
+            handles = await queue.submit_many(map(str.encode, named), priority=lane, delay=delay_s, group=group)
             for job, handle in zip(jobs, handles, strict=True):
                 job.handle = handle
         else:
@@ -294,10 +303,11 @@ class QueueProgram:
             after = rng.sample(sorted(handles), min(len(handles), rng.randint(0, 3)))
             failures = rng.choice((0, 0, 0, 0, 1, TRIES)) if "failures" in self._features else 0
             self._jobs[name] = job = PlannedJob(self._lane(), rng.choice((0, 0.05, 0.4)), failures)
-            self._note(f"enqueue {name} in {job.lane}, after {after}")
-            self._reference.blocking(name, job.lane, after, self._sim.now)
+            job.group = self._group(job.lane)
+            self._note(f"enqueue {name} in {job.lane} for {job.group!r}, after {after}")
+            self._reference.blocking(name, job.lane, after, self._sim.now, job.group)
             dependencies = [handles[each] for each in after]
-            handles[name] = await queue.submit(name.encode(), priority=job.lane, after=dependencies)
+            handles[name] = await queue.submit(name.encode(), priority=job.lane, after=dependencies, group=job.group)
             self._reference.blocked(name, self._sim.now)
         self.counts["acknowledged"] += len(handles)
 
@@ -347,7 +357,7 @@ class QueueProgram:
             job.failures = 0
             job.seconds = 0.1
             self._note(f"retry {name}")
-            self._reference.enqueuing(name, job.lane, 0, self._sim.now)
+            self._reference.enqueuing(name, job.lane, 0, self._sim.now, job.group)
             assert await job.handle.retry(), f"{name} could not be retried"
             self._reference.enqueued(name, 0, self._sim.now)
             self._follow(name)
@@ -356,12 +366,14 @@ class QueueProgram:
     async def _set_limits(self, queue: Queue) -> None:
         running = self._rng.choice((None, 1, 1, 2, 5)) if "running" in self._features else None
         rate = self._rng.choice((None, 1 / 3600, 0.5, 0.5, 5, 100)) if "rate" in self._features else None
-        await self._limit(queue, running, rate)
+        per_group = self._rng.choice((None, 1, 1, 2)) if "group limit" in self._features else None
+        await self._limit(queue, running, rate, per_group)
 
-    async def _limit(self, queue: Queue, running: int | None, rate: float | None) -> None:
-        self._note(f"set_limits(running={running}, per_second={rate})")
-        self._reference.changing(self._sim.now, running=running or math.inf, interval_s=1 / (rate or math.inf))
-        await queue.set_limits(running=running, per_second=rate)
+    async def _limit(self, queue: Queue, running: int | None, rate: float | None, per_group: int | None = None) -> None:
+        self._note(f"set_limits(running={running}, per_second={rate}, running_per_group={per_group})")
+        counts = {"running": running or math.inf, "running_per_group": per_group or math.inf}
+        self._reference.changing(self._sim.now, interval_s=1 / (rate or math.inf), **counts)
+        await queue.set_limits(running=running, per_second=rate, running_per_group=per_group)
         self._reference.changed(self._sim.now)
 
     async def _pause(self, queue: Queue) -> None:
@@ -465,10 +477,11 @@ class QueueProgram:
             done.set_exception(ValueError("this attempt fails")) if has_failed else done.set_result(None)
 
         def exceed() -> None:
-            if self._reference.has_running_limit(self._sim.now) and not job.is_cancelled:
+            is_limited = self._reference.has_running_limit(self._sim.now, job.group)
+            if is_limited and not job.is_cancelled:
                 loop.call_later(GRACE_S - SLACK_S, partial(self._end, job, run, current.tries, **ends_soon))
             else:  # It may still hold its slot if the limit or its cancellation is in flight.
-                is_certain = self._reference.has_running_limit(self._sim.now) is False and not job.is_cancelled
+                is_certain = is_limited is False and not job.is_cancelled
                 self._end(job, run, current.tries, has_failed=True, within_s=SLACK_S + GRACE_S * (not is_certain))
 
         ends_soon: dict[str, Any] = {"has_failed": True, "within_s": 2 * SLACK_S}
@@ -544,6 +557,7 @@ def run_program(seed: int, features: Collection[str] | None = None, *, trace_pat
         if features is None:
             sizes = sim.stream("large features")
             chosen = [*chosen, *(name for name in RARE_FEATURES if sizes.random() < 0.15)]
+            chosen += GROUP_FEATURES[: sim.stream("groups").choice((0, 0, 0, 1, 2))]
         report.title = f"queue program, seed {seed}: {', '.join(chosen)}"
         program = QueueProgram(sim, await healthy_cluster(sim, rng.choice((1, 1, 3))), chosen, report)
         await program.run()

@@ -121,10 +121,10 @@ class PiecesAndHead:
         run = taken.run
         return run.members[0] if run.level == MEMBERS else members_of(self.pieces[run.id])[run.start]
 
-    def take(self, worker: str, number: int, **others: list[JobClaim] | bool) -> QueueAnswer:
+    def take(self, worker: str, number: int, **others: list[JobClaim] | int) -> QueueAnswer:
         while (answer := self.do(NextJobs(worker, [number], **others))).open:  # type: ignore[arg-type]
             self.do(IndexRead(answer.open, decode_index(self.pieces[answer.open])))
-            others = {}
+            others = {"running_per_group": others.get("running_per_group", 0)}
         return answer
 
 

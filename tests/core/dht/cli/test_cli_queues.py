@@ -398,7 +398,10 @@ def test_the_status_has_the_limits_and_schedules(dht: Any, cluster: Any) -> None
     assert (running, rate) == ("limit: 4 running at a time", "limit: 0.5 started per second")
     assert schedule.startswith("schedule report: 30 8 * * * in Europe/Paris, next at ")
     shown = msgspec.json.decode(dht("queue", "limited", "--json").text)
-    assert (shown["limits"], shown["schedules"][0]["cron"]) == ({"running": 4, "per_second": 0.5}, "30 8 * * *")
+    assert (shown["limits"], shown["schedules"][0]["cron"]) == (
+        {"running": 4, "per_second": 0.5, "running_per_group": None},
+        "30 8 * * *",
+    )
 
 
 @pytest.mark.parametrize("since", ["nothing", "deleted", "retry_dead", "retry", "done", "done during the dump"])

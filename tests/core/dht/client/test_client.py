@@ -73,7 +73,7 @@ def test_public_exports() -> None:
         "Stream", "StreamEvent", "StreamWriter", "SyncStream", "SyncStreamWriter",
         "AwaitedJob", "Question", "RunStep",
         "JobHandle", "JobStatus", "Permit", "QueueLimits", "Schedule", "Semaphore", "SyncJobHandle", "SyncPermit",
-        "SyncSemaphore", "DeadJob", "Definition", "EntryWithParts", "QueueStatus", "RunningJob",
+        "SyncSemaphore", "DeadJob", "Definition", "EntryWithParts", "QueueStatus", "RunningJob", "GroupStatus",
     }  # fmt: skip
     public = {name for name in vars(agi.core.dht) if not name.startswith("_") and name not in names}
     others = {name for name in public if type(getattr(agi.core.dht, name)).__name__ != "module"}

@@ -33,3 +33,4 @@ class Feature(NamedTuple):
 STREAMS = Feature("streams", 2, "0.19.0")
 RUNS = Feature("the steps of runs", 2, "0.19.0")
 RATE_LIMITS = Feature("rate limits", 2, "0.19.0")
+GROUPS = Feature("groups of jobs", 2, "0.19.0")

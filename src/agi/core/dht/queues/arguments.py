@@ -13,6 +13,7 @@ from agi.core.dht.types import encode_key, real_number, whole_number
 DELAY_S_MAX = 366 * 86400.0
 RUNNING_MAX = 4096
 """The highest limit on running jobs that `set_limits` accepts."""
+GROUP_BYTES_MAX = 128
 PER_SECOND_MIN = 1 / 86400
 PER_SECOND_MAX = 10_000
 
@@ -53,13 +54,30 @@ def idempotency_key_of(value: object) -> str:
     return value
 
 
-def limits_of(running: object, per_second: object) -> QueueLimits:
-    count = whole_number(running)
+def checked_group(value: object) -> str:
+    if not isinstance(value, str):
+        raise InvalidRequest(f"group must be a str; got {value!r:.40}")
+    try:
+        encoded = value.encode()
+    except UnicodeEncodeError as error:
+        raise InvalidRequest(f"group must be valid Unicode: {error.reason}") from None
+    if len(encoded) > GROUP_BYTES_MAX:
+        raise InvalidRequest(f"group must be at most {GROUP_BYTES_MAX} bytes; got {len(encoded)}")
+    return encoded.decode()  # A subclass, such as an enum, becomes a plain str.
+
+
+def _count_of(what: str, value: object) -> int | None:
+    count = whole_number(value)
+    if value is not None and (count is None or not 1 <= count <= RUNNING_MAX):
+        raise InvalidRequest(f"{what} must be between 1 and {RUNNING_MAX}, or None; got {value!r:.40}")
+    return count
+
+
+def limits_of(running: object, per_second: object, running_per_group: object = None) -> QueueLimits:
+    count = _count_of("running", running)
     rate = real_number(per_second)
-    if running is not None and (count is None or not 1 <= count <= RUNNING_MAX):
-        raise InvalidRequest(f"running must be between 1 and {RUNNING_MAX}, or None; got {running!r:.40}")
     if per_second is not None and (rate is None or not PER_SECOND_MIN <= rate <= PER_SECOND_MAX):
         raise InvalidRequest(
             f"per_second must be between one a day and {PER_SECOND_MAX}, or None; got {per_second!r:.40}"
         )
-    return QueueLimits(count, None if rate is None else float(rate))
+    return QueueLimits(count, None if rate is None else float(rate), _count_of("running_per_group", running_per_group))

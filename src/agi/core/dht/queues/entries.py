@@ -7,7 +7,7 @@ from collections.abc import AsyncGenerator, Iterable, Sequence
 from itertools import islice
 
 from agi.core.dht.protocol.formats.chunked_list import PIECE, Segment, decode_index, members_of
-from agi.core.dht.protocol.registers.queues import InFlightJob, QueueHead, StoredJob, job_of
+from agi.core.dht.protocol.registers.queues import InFlightJob, JobList, QueueHead, StoredJob, job_of
 from agi.core.dht.queues.operations import QueueSteps
 
 READ_BYTES = 2 << 20
@@ -38,9 +38,9 @@ class EntryReader:
     async def waiting(
         self, steps: QueueSteps, head: QueueHead, skip: int = 0
     ) -> AsyncGenerator[tuple[int, StoredJob], None]:
-        """Yields a lane's waiting jobs from position `skip` on, in order, each with its position. It leaves out those
-        whose chunk is gone, and ends early if the reader is exhausted."""
-        left = [*(requeued.run for requeued in head.again), *head.runs][::-1]
+        """Yields a lane's waiting jobs from position `skip` on, group by group and in order, each with its position.
+        It leaves out those whose chunk is gone, and ends early if the reader is exhausted."""
+        left = [run for jobs in head.lists.values() for run in segments_of(jobs)][::-1]
         position = 0
         while left:
             run = left.pop()
@@ -80,6 +80,10 @@ class EntryReader:
         for name, value in found.items():
             self.count(value or b"")
             self._chunks[name] = [] if value is None else members_of(value)
+
+
+def segments_of(jobs: JobList) -> list[Segment]:
+    return [*(requeued.run for requeued in jobs.again), *jobs.runs]
 
 
 def preview_of(body: bytes) -> str:

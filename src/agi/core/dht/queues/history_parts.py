@@ -5,6 +5,9 @@ run-part:queue:NAME:~state:JOB:ID   a chunk of calls, an open question, or an in
 
 from __future__ import annotations
 
+from contextlib import suppress
+
+from agi.core.dht.errors import InvalidRequest
 from agi.core.dht.parts import Parts
 from agi.core.dht.parts.journals import RUN_MARK
 from agi.core.dht.protocol.formats.chunk_keys import RUN_PREFIX, run_record_of
@@ -29,10 +32,16 @@ def _is_index(part: str) -> bool:
 def _named(key: str, value: bytes) -> list[str]:
     if _is_index(key):
         return [chunk_key(_head(key) or "", each) for each in decode_index(value)]
-    history = record_of(value).history if value.startswith(RUN_MARK) else None
-    if history is None:
+    if (history := record_of(value).history if value.startswith(RUN_MARK) and ":~state:" in key else None) is None:
         return []
     return [chunk_key(key, each) for each in (*history.chunks, *(question.id for question in history.questions))]
+
+
+def _describe(value: bytes) -> str:
+    with suppress(InvalidRequest):  # The records of groups have the same mark.
+        if value.startswith(RUN_MARK) and record_of(value).history is not None:
+            return "an unfinished run"
+    return ""
 
 
 CHUNKS = Parts(
@@ -42,5 +51,5 @@ CHUNKS = Parts(
     head=_head,
     is_inner=_is_index,
     outlive_manifest=True,
-    describe_if_unmovable=lambda value: "an unfinished run" if value.startswith(RUN_MARK) else "",
+    describe_if_unmovable=_describe,
 )

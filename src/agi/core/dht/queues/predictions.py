@@ -6,6 +6,7 @@ corrects a wrong prediction before the function runs.
 
 from __future__ import annotations
 
+from agi.core.dht.protocol.registers.queues import StoredJob
 from agi.core.dht.queues.records import SERIES_BYTES, JobRecord
 
 PRODUCERS_MAX = 256
@@ -17,13 +18,13 @@ class Predictions:
     def __init__(self) -> None:
         self._last: dict[bytes, JobRecord] = {}
 
-    def predict(self, entry: bytes) -> JobRecord | None:
-        last = self._last.get(entry[:SERIES_BYTES])
-        return None if last is None else _as_submitted(entry, last)
+    def predict(self, job: StoredJob) -> JobRecord | None:
+        last = self._last.get(job.id[:SERIES_BYTES])
+        return None if last is None else _as_submitted(job.id, job.group, last)
 
     def learn(self, record: JobRecord) -> None:
         """Notes a record that was read before its job started."""
-        if record != _as_submitted(record.entry, record):
+        if record != _as_submitted(record.entry, record.group, record):
             return
         if len(self._last) >= PRODUCERS_MAX:
             self._last.clear()
@@ -36,5 +37,5 @@ class Predictions:
             self._last.pop(expected.entry[:SERIES_BYTES], None)
 
 
-def _as_submitted(entry: bytes, like: JobRecord) -> JobRecord:
-    return JobRecord(entry, like.priority, like.keep_s)
+def _as_submitted(entry: bytes, group: str, like: JobRecord) -> JobRecord:
+    return JobRecord(entry, like.priority, like.keep_s, group=group)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from agi.core.dht.errors import UNREADABLE, InvalidRequest
+from agi.core.dht.protocol.registers.queues import GROUPS_MARK
 from agi.core.dht.runtime.decoders import msgpack_decoder
 
 
@@ -14,13 +15,20 @@ class QueueLimits(msgspec.Struct, array_like=True, frozen=True):
     Attributes:
         running: how many jobs may run at a time.
         per_second: how many jobs may start per second.
+        running_per_group: how many jobs of one group and priority may run at a time.
     """
 
     running: int | None = None
     per_second: float | None = None
+    running_per_group: int | None = None
 
     def __bool__(self) -> bool:
-        return self.running is not None or self.per_second is not None
+        return needs_tickets(self) or self.running_per_group is not None
+
+
+def needs_tickets(limits: QueueLimits) -> bool:
+    """Returns whether the workers enforce any of the limits (J4). The head records enforce `running_per_group`."""
+    return limits.running is not None or limits.per_second is not None
 
 
 class QueueSettings(msgspec.Struct, array_like=True, frozen=True):
@@ -35,7 +43,11 @@ class QueueSettings(msgspec.Struct, array_like=True, frozen=True):
 
     def encode(self) -> bytes | None:
         """Encodes the settings. Returns None if nothing is set, so that the key is deleted."""
-        return msgspec.msgpack.encode(self) if self.limits or self.ticks else None
+        limits = self.limits
+        if limits.running_per_group is not None:
+            return GROUPS_MARK + msgspec.msgpack.encode(self)
+        stored = (limits.running, limits.per_second), self.ticks
+        return msgspec.msgpack.encode(stored) if limits or self.ticks else None
 
 
 _decode = msgpack_decoder(QueueSettings)
@@ -44,6 +56,6 @@ _decode = msgpack_decoder(QueueSettings)
 def settings_of(value: bytes | None) -> QueueSettings:
     """Decodes a queue's settings. Raises InvalidRequest if the value is something else."""
     try:
-        return QueueSettings() if value is None else _decode(value)
+        return QueueSettings() if value is None else _decode(value.removeprefix(GROUPS_MARK))
     except UNREADABLE:
         raise InvalidRequest("the queue's settings key contains a value that is not its settings") from None

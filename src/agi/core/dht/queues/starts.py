@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from agi.core.dht.queues.settings import QueueLimits
+from agi.core.dht.queues.settings import QueueLimits, needs_tickets
 from agi.core.dht.queues.tickets import PREFETCH_MS, Tickets
 
 DELAYED_AHEAD_MS = 6000
@@ -91,7 +91,7 @@ class StartGate:
         """Decides about a job that is yet to be taken. `place` is that of the job which has just ended."""
         if known.is_paused:
             return Verdict.PAUSED
-        if not known.limits or (place is not None and self._may_pass_on(known)):
+        if not needs_tickets(known.limits) or (place is not None and self._may_pass_on(known)):
             return Verdict.START
         if self._free_places(known) <= 0:
             return Verdict.FULL

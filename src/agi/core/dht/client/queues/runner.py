@@ -118,7 +118,7 @@ class Runner:
         digest = _checked_digest(call, queue, bodies)
         if call is None and bodies:
             submitter = self._submitter.of_queue(queue)
-            options = JobOptions(self._first.priority, self._first.own_keep_s)
+            options = JobOptions(self._first.priority, self._first.own_keep_s, group=self._first.group)
             jobs = submitter.new_jobs([body.stored for body in bodies], options)
             ids = [job.id[:JOB_ID_BYTES] for job in jobs]
             self._grow(len(ids) * JOB_ID_BYTES)

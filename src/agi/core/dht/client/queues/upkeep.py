@@ -69,7 +69,7 @@ class WorkerMaintenance:
 
     def _may_postpone_ticks(self) -> bool:
         is_recent = 0 <= self._manager.now_ms() - self._ticked_ms < TICK_GAP_MS
-        return is_recent and any(head.ready for head in self._view.state.heads.values())
+        return is_recent and any(head.startable for head in self._view.state.heads.values())
 
     def _wake_within(self, worker: QueueWorker, seconds: float) -> None:
         pause = self._pauses.get(worker)

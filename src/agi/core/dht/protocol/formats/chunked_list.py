@@ -172,28 +172,37 @@ def excess(runs: list[Segment], pinned: Callable[[], Container[bytes]] = tuple) 
         neighbours = _neighbours(runs, pinned())
         if neighbours:
             return neighbours
+    return inline_excess(runs, INLINE_MEMBERS)
+
+
+def inline_excess(runs: list[Segment], members_max: int) -> list[Segment]:
+    """Returns the largest inline segment, if all of them together have too many bytes, or `members_max` elements."""
     inline = [run for run in runs if run.level == MEMBERS]
     sizes = [sum(map(len, run.members)) for run in inline]
-    if sum(sizes) > INLINE_BYTES or count_of(inline) >= INLINE_MEMBERS:
+    if sum(sizes) > INLINE_BYTES or count_of(inline) >= members_max:
         largest = inline[sizes.index(max(sizes))]
         return [largest]
     return []
 
 
 def _neighbours(runs: list[Segment], pinned: Container[bytes]) -> list[Segment]:
-    """Returns FOLD adjacent segments of one level. Inline segments count as level PIECE, because they become chunks.
+    """Excludes the segments near the ends, because clients that took elements from them may still need their chunks
+    (Q5)."""
+    return adjacent(runs[ENDS:-ENDS], FOLD, pinned)
 
-    Segments near the ends are excluded, because clients that took elements from them may still need their chunks (Q5).
-    """
+
+def adjacent(runs: list[Segment], count: int, pinned: Container[bytes]) -> list[Segment]:
+    """Returns `count` adjacent segments of one level, or none. Inline segments count as level PIECE, because they
+    become chunks."""
     same: list[Segment] = []
-    for run in runs[ENDS:-ENDS]:
+    for run in runs:
         if run.id in pinned:
             same = []
             continue
         if same and max(PIECE, same[-1].level) != max(PIECE, run.level):
             same = []
         same.append(run)
-        if len(same) == FOLD:
+        if len(same) == count:
             return same
     return []
 
