@@ -6,13 +6,14 @@ from unittest import mock
 
 import pytest
 from msgspec.structs import replace
+from streams import test_stream_attempts as attempts
 from streams import test_stream_calls as calls
 from streams import test_stream_followers as followers
 from streams import test_stream_model as model
 from streams import test_stream_writers as writers
 
 from agi.core.dht import DHTError
-from agi.core.dht.client.streams import cursor, store, stream
+from agi.core.dht.client.streams import cursor, store, stream, writer
 from agi.core.dht.protocol.formats import chunked_list
 from agi.core.dht.protocol.registers import consensus, exactly_once
 from agi.core.dht.protocol.registers import streams as commands
@@ -84,6 +85,12 @@ MUTANTS = {
     "E9": (
         (store.StreamStore, "_deadline_ms", lambda self, stored_at: 0),
         calls.test_a_paused_client_does_not_reference_collected_chunks,
+    ),
+    "E10": (
+        (writer, "is_superseded", mock.AsyncMock(return_value=False)),
+        lambda cluster, client, _: attempts.test_an_old_attempt_cannot_take_the_name_of_a_later_one(
+            cluster, client, "submit", False
+        ),
     ),
 }
 

@@ -10,6 +10,8 @@ from typing import Generic, Self
 from msgspec.structs import replace
 
 from agi.core.dht.client.codecs import Codec
+from agi.core.dht.client.queues.consumer import Delivery
+from agi.core.dht.client.streams.attempts import calling_job, is_superseded
 from agi.core.dht.client.streams.cursor import Cursor, retry_in_outage
 from agi.core.dht.client.streams.events import encode_event, stored_events
 from agi.core.dht.client.streams.store import Batch, StreamStore
@@ -39,6 +41,8 @@ class StreamWriter(Unsendable, Generic[Value]):
         self._codec = codec
         self._timeout_s = timeout_s
         self._position = WriterPosition(name, b"", 0, 0)
+        self._job: Delivery | None = None
+        """The job whose function has opened the writer."""
         self._is_open = False
         self._buffer: list[bytes] = []
         self._buffered_bytes = 0
@@ -57,14 +61,33 @@ class StreamWriter(Unsendable, Generic[Value]):
     async def __aenter__(self) -> Self:
         if self._position.id:
             raise InvalidRequest("a writer can be opened only once: call `writer` again")
-        store = self._store
-        self._position = replace(self._position, id=store.core.rng.randbytes(RANDOM_BYTES))
-        head = await retry_in_outage(store.read_head, self._timeout_s)
-        self._position = replace(self._position, after=0 if head is None else head.end)
-        await self._append([encode(StoredEvent(self._name, None, self._position.id))])
+        self._job = calling_job()
+        core = self._store.core
+        deadline = core.clock.monotonic() + self._timeout_s
+        while True:
+            self._position = replace(self._position, id=core.rng.randbytes(RANDOM_BYTES))
+            self._position = replace(self._position, after=await retry_in_outage(self._find_start, self._timeout_s))
+            try:
+                await self._append([encode(StoredEvent(self._name, None, self._position.id))])
+                break
+            except FenceRejected:  # The writer that has begun meanwhile may be an earlier attempt's (E10).
+                if self._job is None or core.clock.monotonic() > deadline:
+                    raise
         self._position = replace(self._position, first=self._position.after)
         self._is_open = True
         return self
+
+    async def _find_start(self, timeout: float) -> int:
+        """Returns the position from which this writer may take over its name. Raises FenceRejected (E10)."""
+        head = await self._store.read_head(timeout)
+        if head is None:
+            return 0
+        may_be_taken = self._name in head.writers or head.forgotten
+        if may_be_taken and self._job is not None and await is_superseded(self._job, self._store.core, timeout):
+            raise FenceRejected(
+                f"this attempt of job {self._job.job.name} has ended, so it cannot open the writer {self._name!r:.80}"
+            )
+        return head.end
 
     async def __aexit__(self, kind: type[BaseException] | None, *_: object) -> None:
         try:
@@ -191,8 +214,8 @@ class StreamWriter(Unsendable, Generic[Value]):
                 raise FenceRejected(
                     f"the stream has dropped the events that would show whether {self._name!r:.80} has a later writer"
                 ) from None
-            head = await self._store.read_head()  # A writer without events loses nothing by beginning again.
-            cursor.after = 0 if head is None else head.end
+            # A writer without events loses nothing by beginning again.
+            cursor.after = await self._find_start(self._store.core.timeout_s)
         if not last:
             self._position = replace(position, after=cursor.after)
         return last

@@ -91,6 +91,8 @@ class SyncStream(ReopenedAfterFork[Stream[Value]], Generic[Value]):
         normally, all events are stored, or it raises as `flush` does. If the block raises, the remaining events get the
         client's default timeout to be stored. If it is cancelled or interrupted, they are discarded.
 
+        In a function that `work` runs, opening it raises FenceRejected instead of fencing a later attempt of that job.
+
         Args:
             timeout: for how many seconds a batch is retried in an outage.
         """
@@ -127,6 +129,8 @@ class SyncStream(ReopenedAfterFork[Stream[Value]], Generic[Value]):
     def close(self, *, timeout: float | None = None) -> None:
         """Refuses further events, and ends the followers once they have the last one. The events stay readable. Closing
         twice is harmless, so a retry after OutcomeUnknown is safe.
+
+        A stream that does not exist is created empty, with this object's limits, so that its followers end too.
         """
         self._call(self._inner.close(timeout=timeout))
 
