@@ -15,6 +15,7 @@ from job_graphs_support import DAY_MS, LARGE, leftovers
 
 from agi.core.dht import JobCancelled, JobChanged, JobFailed, NotFound
 from agi.core.dht.errors import JobLost
+from agi.core.dht.queues.finders import Finders
 
 SETTLE_S = 0.1
 UNUSABLE = JobChanged, JobFailed, JobCancelled, NotFound
@@ -51,6 +52,15 @@ def draw_graph(rng: random.Random) -> dict[str, Spec]:
     return specs
 
 
+def finders_first(specs: dict[str, Spec]) -> list[Spec]:
+    """Puts each job as early as its `after` allows, and so usually before the jobs that it finds."""
+    order = {}
+    while left := [spec for spec in specs.values() if spec.key not in order]:
+        last = next(spec for spec in reversed(left) if order.keys() >= set(spec.after))
+        order[last.key] = last
+    return [*order.values()]
+
+
 def compute(body: bytes, inputs: list[bytes]) -> bytes:
     return b"%s(%s)" % (body, b",".join(inputs))
 
@@ -65,13 +75,14 @@ class Campaign:
         self.client = client
         self.rng = random.Random(seed)
         self.specs = draw_graph(self.rng)
+        self.order = [*self.specs.values()] if seed % 2 else finders_first(self.specs)
         self.queues = {name: client.queue(name, tries=1) for name in "ab"}
         self.versions = dict.fromkeys(self.specs, 0)
         self.submitted = {}
         self.running = []
         """The jobs that have read their inputs, each with the result that it has yet to store."""
         self.ran = []
-        self.history = [*self.specs.values()]
+        self.history = [*self.order]
 
     def body(self, key):
         return f"{key}v{self.versions[key]}".encode()
@@ -87,7 +98,9 @@ class Campaign:
     async def script(self, start=0, end=None, **options):
         """Submits a part of the graph, and looks up the jobs before it."""
         self.history.append(("script", dict(self.versions), start, end, options))
-        specs = [*self.specs.values()]
+        if len(self.history) % 3:  # As in a new process.
+            self.queues["a"]._manager.finders = Finders()
+        specs = self.order
         handles = {spec.key: self.handle(spec.key) for spec in specs[:start]}
         for spec in specs[start:end]:
             queue = self.queues[spec.queue]
@@ -209,6 +222,8 @@ class Campaign:
         await self.finish_script()
         await self.check_that_a_repetition_runs_nothing()
         await self.check_that_only_expired_jobs_run()
+        self.versions[self.rng.choice([*self.specs])] = "corrected"
+        await self.finish_script()
         assert await leftovers(self.client) == []
 
     # --- the checks

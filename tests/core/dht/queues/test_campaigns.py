@@ -14,7 +14,7 @@ from random_campaigns import RERUN, run_campaign
 
 from agi.core.dht import JobChanged, JobFailed
 from agi.core.dht.client.queues import attempts, dependencies, input_checks
-from agi.core.dht.queues import admin
+from agi.core.dht.queues import admin, finders
 from agi.core.dht.queues.gates import Gate
 from agi.core.dht.queues.origins import Finding
 from agi.core.dht.queues.records import JobRecord
@@ -235,6 +235,81 @@ async def test_an_approval_does_not_outlast_the_plan_that_it_was_given_for(clust
         cluster.pass_time(2 * DAY_MS)
 
 
+class Film:
+    """A script whose join comes before the frames that it finds, as does the poster that follows the join."""
+
+    def __init__(self, client) -> None:
+        self.queue = client.queue("film")
+        self.ran = []
+
+    async def function(self, body):
+        job = self.queue.current_job()
+        self.ran.append(job.key)
+        if job.key == "join" and not await job.dependencies():
+            return await job.postpone(after=[self.queue.handle(key=key) for key in "12"])
+        return await joining(self.queue)(body)
+
+    async def submit(self, frames, pause_s=0):
+        join = await self.queue.submit(b"join:", key="join", **RERUN)
+        self.poster = await self.queue.submit(b"poster:", key="poster", after=[join], **RERUN)
+        for key, body in zip("12", frames, strict=True):
+            await self.queue.submit(body, key=key, **RERUN)
+            await asyncio.sleep(pause_s)
+
+    async def result(self):
+        await self.queue.work(self.function, idle=0)
+        return await self.poster.result(0)
+
+
+@in_virtual_time()
+async def a_join_follows_inputs_that_come_later(cluster: Cluster, how: str = "plain") -> None:
+    first = Film(await cluster.client())
+    await first.submit([b"a", b"b"])
+    assert await first.result() == b"poster:join:ab"
+    client = await cluster.client()
+    film = Film(client)
+    if how == "in a transaction":
+        await client.transact(lambda _: film.submit([b"c", b"d"]))
+    elif how == "beside a worker":
+        worker = asyncio.create_task(first.queue.work(first.function, idle=3))
+        await film.submit([b"c", b"d"], pause_s=2)
+        await worker
+    else:
+        await film.submit([b"c", b"d"])
+    assert await film.result() == b"poster:join:cd"
+    film.ran.clear()
+    await film.submit([b"c", b"d"])
+    assert await film.result() == b"poster:join:cd"
+    assert not film.ran
+
+
+@pytest.mark.parametrize("how", ["plain", "in a transaction", "beside a worker"])
+def test_a_join_follows_inputs_that_its_script_corrects_later(how) -> None:
+    a_join_follows_inputs_that_come_later(how)
+
+
+@pytest.mark.parametrize("ending", ["pruned", "redefined", "forgotten"])
+def test_a_correction_brings_back_no_earlier_job(ending) -> None:
+    @in_virtual_time()
+    async def scenario(cluster: Cluster) -> None:
+        film = Film(await cluster.client())
+        other = (await cluster.client()).queue("film")
+        for _ in range(2):
+            await film.submit([b"a", b"b"])
+            await film.result()
+        if ending == "pruned":
+            await other.prune([other.handle(key=key) for key in "12"])
+        elif ending == "redefined":
+            await (await other.submit(b"new", key="join", **RERUN)).resolve(b"new")
+        film.ran.clear()
+        await film.queue.submit(b"c", key="1", **RERUN)
+        await film.queue.work(film.function, idle=0)
+        assert film.ran == ["1"]
+
+    with mock.patch.object(finders, "REMEMBERED_BYTES_MAX", 1000 if ending == "forgotten" else 1 << 20):
+        scenario()
+
+
 # --- reports on unsuccessful jobs
 
 
@@ -365,6 +440,7 @@ MUTANTS = {
     "J21 for children": (children_are_not_inputs, Gate, "found", property(lambda gate: gate.after)),
     "J17": (an_answer_reaches_everything_downstream, input_checks, "compare", lambda *_, **__: Finding.SAME),
     "J17 at the gate": (an_answer_reaches_everything_downstream, dependencies, "is_confirmed", lambda *_: False),
+    "J17 for later inputs": (a_join_follows_inputs_that_come_later, finders.Finders, "note_new", lambda *_: None),
     "J17 for running jobs": (a_running_join_follows_a_correction, JobRecord, "doubted", lambda record: record),
 }
 
