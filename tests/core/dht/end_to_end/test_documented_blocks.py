@@ -31,7 +31,8 @@ AGI_DHT = Path(sys.executable).with_name("agi-dht")
 
 
 def programs(page: Path) -> list[str]:
-    return BLOCK.findall(page.read_text(encoding="utf-8"))
+    """`make test-frameworks` runs the blocks that need LangGraph."""
+    return [block for block in BLOCK.findall(page.read_text(encoding="utf-8")) if "from langgraph" not in block]
 
 
 @pytest.fixture(scope="module")

@@ -50,7 +50,8 @@ def client(state: Path) -> Iterator[SyncDHTClient]:
 @pytest.mark.smoke
 def test_readme_programs_run(tmp_path: Path) -> None:
     programs = re.findall(r"^```python\n(.*?)^```", README, re.MULTILINE | re.DOTALL)
-    assert python("-c", "\n".join(programs), cwd=tmp_path).split() == [b"b'hello'", b"b'resize", b"7.png'"]
+    printed = python("-c", "\n".join(programs), cwd=tmp_path).splitlines()
+    assert printed == [b"b'hello'", b"b'resize 7.png'", b"The Tides"]
 
 
 @pytest.mark.skipif(system.NAME == "Linux", reason="the demo has tests of its own there")
