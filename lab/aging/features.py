@@ -175,6 +175,7 @@ async def job_groups(client: DHTClient, n: int) -> None:
     await queue.work(run, concurrency=2, idle=0.1)
     await queue.drop_dead()
     assert not (await queue.status()).groups
+    await queue.set_limits()
 
 
 @feature

@@ -389,6 +389,21 @@ def test_a_job_that_was_handed_back_is_listed_as_waiting(
     assert dht("queue", "handed back", "--jobs").text.startswith(f"{handle.id}\twaiting\tnormal\t1 attempt")
 
 
+def test_the_status_has_the_busy_groups_and_their_limit(dht: Any, cluster: Any) -> None:
+    with SyncDHTClient.open(cluster.connect) as client:
+        queue = client.queue("tenants")
+        queue.set_limits(running=4)
+        queue.submit_many([b"", b""], group="acme")
+        limit = "limit: 1 running at a time in each group and priority"
+        assert dht("queue", "tenants", "--running-per-group", "1").text.splitlines() == [limit]
+        assert queue.take() is not None
+        assert {"group 'acme': 1 waiting, 1 running", limit} <= {*dht("queue", "tenants").text.splitlines()}
+        shown = msgspec.json.decode(dht("queue", "tenants", "--json").text)
+        assert (shown["groups"], shown["running"][0]["group"]) == ({"acme": {"waiting": 1, "running": 1}}, "acme")
+        dht("queue", "tenants", "--running-per-group", "0")
+        assert (queue.limits().running, queue.limits().running_per_group) == (4, None)
+
+
 def test_the_status_has_the_limits_and_schedules(dht: Any, cluster: Any) -> None:
     with SyncDHTClient.open(cluster.connect) as client:
         queue = client.queue("limited")

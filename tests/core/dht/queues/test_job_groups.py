@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
+from unittest import mock
 
 import pytest
 from cluster import Cluster
@@ -11,6 +12,7 @@ from queue_crashes import cut_off, in_virtual_time
 
 from agi.core.dht import GroupStatus, InvalidRequest, QueueLimits, SyncDHTClient
 from agi.core.dht.client.queues.queue import restore_head
+from agi.core.dht.queues.commands import CommandSteps
 
 
 async def take_all(queue):
@@ -80,6 +82,36 @@ async def test_the_limit_counts_each_priority_and_spares_jobs_without_a_group(cl
     await asyncio.sleep(0.5)
     await queue.set_limits()
     assert (await waiting).group == "a"
+
+
+@in_virtual_time()
+async def test_a_job_that_ends_makes_room_for_its_group_before_a_lower_priority(cluster: Cluster) -> None:
+    queue = (await cluster.client()).queue("jobs")
+    order = []
+
+    async def run(body):
+        order.append(body)
+
+    await queue.set_limits(running_per_group=1)
+    await queue.submit(b"low", priority="low")
+    await queue.submit_many([b"1", b"2"], group="acme")
+    await queue.work(run, idle=0)
+    assert order == [b"1", b"2", b"low"]
+
+
+@in_virtual_time()
+async def test_jobs_at_their_limit_cost_an_idle_worker_no_writes(cluster: Cluster) -> None:
+    queue = (await cluster.client()).queue("jobs")
+    await queue.set_limits(running_per_group=1)
+    await queue.submit_many([b""] * 2, group="acme")
+    first = await queue.take()
+    waiting = asyncio.create_task((await cluster.client()).queue("jobs").take())
+    await asyncio.sleep(2)
+    with mock.patch.object(CommandSteps, "change", side_effect=AssertionError) as change:
+        await asyncio.sleep(30)
+    assert not change.called
+    await first.done()
+    assert await asyncio.wait_for(waiting, 0.5)
 
 
 WAYS_BACK = ["fail", "delay", "postpone", "wait", "retry_dead", "retry", "cancel", "crash", "close"]

@@ -15,6 +15,7 @@ from agi.core.dht.client.queues.follower import JobFollower
 from agi.core.dht.client.queues.map_outcomes import MapOutcomes
 from agi.core.dht.client.queues.upkeep import WorkerMaintenance
 from agi.core.dht.client.queues.worker import QueueManager
+from agi.core.dht.protocol.registers import queue_groups
 from agi.core.dht.queues.submitted import JobRecords, LaneSteps
 from agi.core.dht.queues.tickets import Tickets
 from lab.workloads.queue_programs import run_program
@@ -57,6 +58,20 @@ def test_it_does_so_with_graphs_of_jobs(seed):
     assert report.counts["graphs"]
 
 
+@pytest.mark.parametrize("seed", range(1, 4))
+def test_it_does_so_with_groups(seed):
+    report = run_program(seed, ["groups", "group limit", "add", "priorities", "failures", "delays", "cancel"])
+    assert not report.findings, f"{report}\n{report.plan}"
+
+
+def first_list(head, crash_limit):
+    return next(((key, key) for key in queue_groups.open_lists(head, crash_limit)), None)
+
+
+def any_list(head, crash_limit):
+    return [key for key, jobs in head.lists.items() if jobs.runs or jobs.again]
+
+
 async def first_lane(ready, crash_limit):
     return min(ready, key=consumer.rank_of), None
 
@@ -80,6 +95,8 @@ MUTANTS = {
     "map-keeps-results": ("add", "remains", JobRecords, "delete", mock.AsyncMock()),
     "polls-never-end": ("map,failures", "result", MapOutcomes, "_poll", lambda _: asyncio.Event().wait()),
     "dependents-are-not-woken": ("graph", "stalled", Resolver, "_wake_dependents", mock.AsyncMock()),
+    "groups-have-no-shares": ("groups", "share", queue_groups, "next_list", first_list),
+    "groups-have-no-limit": ("groups,group limit", "group limit", queue_groups, "open_lists", any_list),
     "results-are-polled": ("priorities", "result", JobFollower, "_subscribe", lambda *_: None),
 }
 
