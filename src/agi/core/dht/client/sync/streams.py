@@ -91,7 +91,8 @@ class SyncStream(ReopenedAfterFork[Stream[Value]], Generic[Value]):
         normally, all events are stored, or it raises as `flush` does. If the block raises, the remaining events get the
         client's default timeout to be stored. If it is cancelled or interrupted, they are discarded.
 
-        In a function that `work` runs, opening it raises FenceRejected instead of fencing a later attempt of that job.
+        A function that `work` runs cannot fence a later attempt of its job: once its own attempt may have been
+        superseded, opening a writer raises FenceRejected unless the name is known to be unused.
 
         Args:
             timeout: for how many seconds a batch is retried in an outage.
