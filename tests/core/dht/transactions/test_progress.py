@@ -6,6 +6,7 @@ import asyncio
 import itertools
 from collections import Counter
 from functools import partial
+from unittest import mock
 
 import msgspec
 import pytest
@@ -263,6 +264,25 @@ async def test_repeated_reads_yield_to_the_event_loop() -> None:
             assert ran.is_set()
 
         await client.transact(spin)
+
+
+@pytest.mark.parametrize("timeout", [0.5, 1.2, 30])
+async def test_a_first_run_keeps_its_deadline_without_preparing_locks(timeout: float) -> None:
+    async with Cluster(3) as cluster:
+        client = await cluster.client()
+        now = asyncio.get_running_loop().time
+
+        async def hang(tx: Transaction) -> None:
+            await add(tx)
+            await asyncio.Event().wait()
+
+        with mock.patch("agi.core.dht.transactions.attempt.KeyLocks", side_effect=AssertionError):
+            await client.transact(add)
+        await asyncio.sleep(0.7)
+        began = now()
+        with pytest.raises(TimedOut, match="function timed out"):
+            await client.transact(hang, timeout=timeout)
+        assert now() - began == pytest.approx(timeout, abs=0.002)
 
 
 async def test_transaction_timeout_is_distinct_from_the_functions_own_timeout_error() -> None:

@@ -81,7 +81,7 @@ class Deadline:
 
     @property
     def left_s(self) -> float:
-        return self.until + self.paused_s() - self._monotonic()
+        return self.until - self._monotonic() if self.clock is None else self.clock.left_s(self.until)
 
     def paused_s(self) -> float:
         """Returns by how long slow transfers have postponed the deadline."""

@@ -208,6 +208,7 @@ class GroupQueue:
                 member.clock.keys.update(keys)
             last = max(members, key=lambda each: each.until + each.clock.paused_s)
             attempt = self._new_attempt(max(each.min_since for each in members), last.until, last.clock)
+            attempt.is_shared = True
             most_losses = max(each.losses for each in members)
             takes_locks = most_losses > 0
             if takes_locks:

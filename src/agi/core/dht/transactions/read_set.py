@@ -26,10 +26,9 @@ class ReadSet:
         values: what was found at each key.
         unused: the keys that were locked or prefetched, and that the function has not read.
         consistent: the keys whose values were found to be current together.
-        recheck_lock: held during a recheck, so that concurrent reads can share it.
     """
 
-    __slots__ = ("began", "consistent", "known", "recheck_lock", "unused", "values")
+    __slots__ = ("_recheck_lock", "began", "consistent", "known", "unused", "values")
 
     def __init__(self, known: KnownVersions) -> None:
         self.known = known
@@ -37,7 +36,14 @@ class ReadSet:
         self.values: dict[bytes, ReadValue] = {}
         self.unused: set[bytes] = set()
         self.consistent: set[bytes] = set()
-        self.recheck_lock = asyncio.Lock()
+        self._recheck_lock: asyncio.Lock | None = None
+
+    @property
+    def recheck_lock(self) -> asyncio.Lock:
+        """Held during a recheck, so that concurrent reads can share it."""
+        if self._recheck_lock is None:
+            self._recheck_lock = asyncio.Lock()
+        return self._recheck_lock
 
     def add(self, keys: list[bytes], records: list[bytes | None], *, is_snapshot: bool) -> None:
         """Adds records that were just read. `is_snapshot` means that they were current together."""
@@ -49,7 +55,10 @@ class ReadSet:
 
     def size_of(self, keys: Iterable[bytes]) -> int:
         """Returns the total size of the values that were read at these keys."""
-        return sum(len(self.values[key].value or b"") for key in keys)
+        size = 0
+        for key in keys:
+            size += len(self.values[key].value or b"")
+        return size
 
     def matches(self, keys: list[bytes], records: list[bytes | None]) -> bool:
         """Whether these records have the versions at which their keys were read."""

@@ -52,7 +52,7 @@ class SyncTransaction(TransactionForwarders):
 
 def run_transaction(attempts: TransactionRetries, change: Callable[[SyncTransaction], T], call: CoroutineRunner) -> T:
     """Runs a transaction's function in the calling thread until it commits."""
-    with attempts.counted():
+    with attempts:
         while True:
             run = call(attempts.begin())
             try:

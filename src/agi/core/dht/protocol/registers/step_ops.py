@@ -50,7 +50,7 @@ class TransactionRef(NamedTuple):
         return cls(intent.name, intent.anchor, intent.version, intent.since)
 
 
-class StepWrite(NamedTuple):
+class StepWrite(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """What a step writes to a key. A value of None deletes the key. COMMIT_ALL sends the fields in this order."""
 
     value: bytes | None

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import NamedTuple
+import msgspec
 
 from agi.core.dht.protocol.formats.record import HEADER, WRITER, expires_ms_of, hlc_of
 
@@ -27,7 +27,7 @@ UNCOMMITTED = -1
 _NO_WRITER = bytes(8)
 
 
-class ReadValue(NamedTuple):
+class ReadValue(msgspec.Struct, frozen=True, gc=False):
     """An entry of the read set: a key's version, value and expiry, or version 0 and None if it was absent.
     `is_register` means that the key is known to be under consensus."""
 
@@ -44,7 +44,7 @@ class ReadValue(NamedTuple):
         return cls(hlc_of(record), record[HEADER:], expires_ms_of(record), record[WRITER] == _NO_WRITER)
 
 
-class NewValue(NamedTuple):
+class NewValue(msgspec.Struct, frozen=True, gc=False):
     """A transaction's pending write. A value of None deletes the key. `expires_ms` is absolute, and overrides
     `ttl_ms`. `keep_ttl` overrides both with the key's current expiry. `is_fresh` means that the writer has just made up
     the key's name, so the key is taken to be absent without a read. The commit still checks that (X3)."""
@@ -58,5 +58,5 @@ class NewValue(NamedTuple):
     def after(self, earlier: NewValue | None) -> NewValue:
         """Returns the combined effect of an earlier pending write of the same key and this one."""
         if self.keep_ttl and earlier is not None:
-            return earlier._replace(value=self.value)
+            return msgspec.structs.replace(earlier, value=self.value)
         return self

@@ -12,6 +12,7 @@ import inspect
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextvars import ContextVar
 from datetime import timedelta
+from types import FunctionType
 from typing import TypeVar
 
 from agi.core.dht import system
@@ -112,7 +113,8 @@ class Transaction:
 
         Otherwise `ttl_seconds` counts from the commit, and a put without it removes the expiry.
         """
-        check_keep_ttl(keep_ttl, ttl_seconds)
+        if keep_ttl is not False:
+            check_keep_ttl(keep_ttl, ttl_seconds)
         self._run.write(key, NewValue(check_value(value), ttl_to_ms(ttl_seconds), keep_ttl=keep_ttl))
 
     def delete(self, key: str) -> None:
@@ -195,7 +197,7 @@ class TransactionCalls(CallGroup):
         OutcomeUnknown (either everything or nothing was written). Also raises InvalidRequest, FenceRejected.
         """
         with await self._core.turn(Kind.TRANSACTION, timeout) as turn:
-            attempts = await start_transaction(self, change, turn.timeout, fence)
+            attempts = start_transaction(self, change, turn.timeout, fence)
             turn.follow(attempts.clock)
             return await _run(attempts, change)
 
@@ -215,7 +217,7 @@ class ThreadTurn:
         turn = self._turn = await core_of(client).turn(Kind.TRANSACTION, timeout)
         if self._has_ended:
             turn.end(asyncio.CancelledError())
-        attempts = await start_transaction(client, change, turn.timeout, fence)
+        attempts = start_transaction(client, change, turn.timeout, fence)
         turn.follow(attempts.clock)
         return attempts
 
@@ -230,28 +232,27 @@ async def transact_in_turn(
 ) -> T:
     """Like `transact`, but locks `key` before the function runs. Wide transactions that all write this key then queue
     for it, instead of colliding on all their keys."""
-    attempts = await start_transaction(client, change, timeout, None)
+    attempts = start_transaction(client, change, timeout, None)
     attempts.lock_first(key.encode())
     return await _run(attempts, change)
 
 
 async def _run(attempts: TransactionRetries, change: Callable[[Transaction], Awaitable[T]]) -> T:
-    with attempts.counted():
+    with attempts:
         while True:
             run = await attempts.begin()
             tx = Transaction(run)
-            limit = attempts.clock.timeout(attempts.left_s)
+            limit = attempts.function_timeout()
             try:
-                async with limit:
-                    with inside(tx):
-                        steps = change(tx)
-                        if not inspect.isawaitable(steps):
-                            raise InvalidRequest(
-                                "transact() of a DHTClient takes an `async def`; SyncDHTClient takes plain functions"
-                            )
-                        result = await steps
+                with limit, inside(tx):
+                    steps = change(tx)
+                    if not inspect.isawaitable(steps):
+                        raise InvalidRequest(
+                            "transact() of a DHTClient takes an `async def`; SyncDHTClient takes plain functions"
+                        )
+                    result = await steps
             except Exception as error:
-                if limit.expired() and type(error) is TimeoutError:
+                if limit.has_expired and type(error) is TimeoutError:
                     run.abandon()
                     raise attempts.timed_out(run) from None
                 if await attempts.failed(run, error):
@@ -264,13 +265,13 @@ async def _run(attempts: TransactionRetries, change: Callable[[Transaction], Awa
                     return result
 
 
-async def start_transaction(
+def start_transaction(
     client: TransactionCalls, change: object, timeout: float | None, fence: Fencing | None
 ) -> TransactionRetries:
     """Validates the arguments of `transact` and returns its retry state. Runs in the client's event loop."""
     if not callable(change):
         raise InvalidRequest(f"transact() requires a function; got {change!r:.40}")
-    if inspect.isgeneratorfunction(change) or inspect.isasyncgenfunction(change):
+    if _is_generator_function(change):
         raise InvalidRequest(
             "transact() requires a function without `yield`, because calling a generator does not run it"
         )
@@ -278,3 +279,9 @@ async def start_transaction(
         raise InvalidRequest("transactions cannot be nested: use the outer transaction's `tx`")
     steps = client._steps  # noqa: SLF001  # Its class is in this module.
     return TransactionRetries(client, steps, core_of(client).seconds(timeout), fence_of(fence))
+
+
+def _is_generator_function(change: object) -> bool:
+    if type(change) is FunctionType:  # The usual case needs no unwrapping.
+        return bool(change.__code__.co_flags & (inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR))
+    return inspect.isgeneratorfunction(change) or inspect.isasyncgenfunction(change)

@@ -18,7 +18,7 @@ from agi.core.dht.parts.large import MARK as LARGE
 from agi.core.dht.parts.reassembly import MANIFESTS, reassemble
 from agi.core.dht.protocol.registers.transaction_terms import BYTES_MAX, KEYS_MAX, UNCOMMITTED, NewValue, ReadValue
 from agi.core.dht.runtime.backoff import Backoff
-from agi.core.dht.runtime.call_clock import CallClock
+from agi.core.dht.runtime.call_clock import CallClock, PausingTimeout
 from agi.core.dht.transactions.attempt import OUTCOME_TIMEOUT_MIN_S, Attempt
 from agi.core.dht.transactions.groups import FUNCTION_S, GroupMember, RunAlone, RunAloneWithoutLocks, Writes
 from agi.core.dht.transactions.heartbeats import HEARTBEAT_S
@@ -108,18 +108,19 @@ class Run:
             member.leave()
 
     async def get(self, names: dict[str, bytes]) -> dict[str, bytes | None]:
-        own = {raw: self.written[raw] for raw in names.values() if raw in self.written}
-        await self.load([raw for raw in names.values() if raw not in own])
+        keys = [*names.values()]
+        own = {raw: self.written[raw] for raw in keys if raw in self.written} if self.written else {}
+        await self.load([raw for raw in keys if raw not in own] if own else keys)
         values = {}
         for key, raw in names.items():
             value = values[key] = (own.get(raw) or self._earlier.get(raw) or self.attempt.seen[raw]).value
-            if raw not in own and value is not None and value.startswith(LARGE):
-                raise InvalidRequest(f"a transaction cannot read {key!r:.80}: it is a large value, stored in chunks")
-            if raw not in own and value is not None and value.startswith(MANIFESTS):
+            if value is not None and value.startswith(MANIFESTS) and raw not in own:
                 values[key] = await self._reassemble(key, value)
         return values
 
     async def _reassemble(self, key: str, manifest: bytes) -> bytes:
+        if manifest.startswith(LARGE):
+            raise InvalidRequest(f"a transaction cannot read {key!r:.80}: it is a large value, stored in chunks")
         read = self.retries.core.parts_reader(max(self.retries.left_s, OUTCOME_TIMEOUT_MIN_S))
         if read is None:
             return manifest
@@ -154,7 +155,7 @@ class Run:
         if self.state is not RunState.RUNNING:
             raise InvalidRequest("the transaction has ended: write only inside its function")
         raw = _writable(key)
-        self.written[raw] = new.after(self.written.get(raw))
+        self.written[raw] = new.after(self.written.get(raw)) if new.keep_ttl else new
 
     async def load(self, keys: list[bytes], *, snapshot: bool = True, ahead: bool = False) -> None:
         """Adds keys to the read set. The first read joins a group if this client is writing one of them."""
@@ -177,14 +178,18 @@ class Run:
             else:
                 self.read_keys.update(keys)
             if is_first:
-                await self._join_if_busy(keys, math.inf if ahead else FIRST_WAIT_S)
-            await self.await_turn()
+                self.member = self.retries.join_if_busy(keys)
+                if self.member is not None:
+                    await self._wait_or_leave(self.member, math.inf if ahead else FIRST_WAIT_S)
+            if self.member is not None:
+                await self.await_turn()
             try:
                 await self._fetch(keys, snapshot=snapshot, ahead=ahead)
             except TimedOut as error:
                 self.retries.raise_if_contended(error)
                 raise
-            await self.await_turn()  # The group may have gone on without this member.
+            if self.member is not None:
+                await self.await_turn()  # The group may have gone on without this member.
         except (Conflict, ClockSkew) as conflict:
             self.conflict = conflict
             raise
@@ -195,19 +200,19 @@ class Run:
             self.retries.clock.reads -= 1
             self.slack_s -= left_s - self.retries.left_s
 
-    async def _join_if_busy(self, keys: list[bytes], wait_s: float) -> None:
-        member = self.member = self.retries.join_if_busy(keys)
-        if member is not None and not await self.retries.wait(member.called, min(wait_s, self.retries.left_s / 2)):
+    async def _wait_or_leave(self, member: GroupMember, wait_s: float) -> None:
+        if not await self.retries.wait(member.called, min(wait_s, self.retries.left_s / 2)):
             self.member = None
             member.leave()
             member.called.set()  # Wakes the function's concurrent reads.
 
     async def _fetch(self, keys: list[bytes], *, snapshot: bool, ahead: bool) -> None:
-        keys = [key for key in keys if key not in self._earlier or self._earlier[key].keep_ttl]
+        if self._earlier:
+            keys = [key for key in keys if key not in self._earlier or self._earlier[key].keep_ttl]
         attempt = self.attempt
         member = self.member
-        left_s = self.retries.left_s
         if member is not None:
+            left_s = self.retries.left_s
             member.reads += 1
         try:
             if ahead:
@@ -317,6 +322,9 @@ def _writable(key: str) -> bytes:
 class TransactionRetries:
     """The retry state of one `transact` call, shared by the asyncio and blocking clients.
 
+    Its `with` block is recorded as one call in the client's statistics, however many runs and requests it takes. The
+    block may run in any thread.
+
     Attributes:
         clock: the clock of its timeout.
         alone: whether the transaction stays out of groups, because it is fenced or slow, or its group failed.
@@ -335,14 +343,14 @@ class TransactionRetries:
         self._fence = fence
         self.alone = fence is not None
         self.is_bulk = False
-        self._keys: set[bytes] = set()
+        self._keys: Collection[bytes] = ()
         """The keys that earlier runs used. The next run locks them first, or waits for them in a group."""
         self._min_since = 0
         self._losses = 0
         self._contended = False
         self._silent_s = 0.0
         """The longest that the function has kept heartbeats from being sent, by holding the GIL or the event loop."""
-        self._backoff = Backoff(BACKOFF_MIN_S, BACKOFF_MAX_S)
+        self._pauses = 0
         self._operation = "update"
         self._key_count = 0
 
@@ -357,32 +365,29 @@ class TransactionRetries:
         self._losses = 1
         self.alone = True
 
-    @contextlib.contextmanager
-    def counted(self) -> Iterator[None]:
-        """Records the block as one call in the client's statistics, however many runs and requests it takes. May be
-        used in any thread."""
-        calls = self.core.calls
-        began = self.core.clock.monotonic()
+    def __enter__(self) -> None:
+        self._began = self._steps.monotonic()
         self._call_clocks[self.clock] = None
-        try:
-            yield
-        except DHTError as error:
-            calls.failed(self._operation, error)
-            raise
-        finally:
-            del self._call_clocks[self.clock]
-            calls.ended(self._operation, self.core.clock.monotonic() - began, keys=self._key_count)
+
+    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, traceback: object) -> None:
+        del self._call_clocks[self.clock]
+        if isinstance(error, DHTError):
+            self.core.calls.failed(self._operation, error)
+        self.core.calls.ended(self._operation, self._steps.monotonic() - self._began, keys=self._key_count)
 
     @property
     def left_s(self) -> float:
-        return self._until - self.clock.now()
+        return self._until + self.clock.paused_s - self._steps.monotonic()
+
+    def function_timeout(self) -> PausingTimeout:
+        """Returns the timeout that cancels a coroutine function at the deadline."""
+        return PausingTimeout(self.clock, self._until, self._steps.late_timers)
 
     async def wait(self, event: asyncio.Event, seconds: float) -> bool:
         """Returns whether the event is set within this time."""
         if not event.is_set():
-            with contextlib.suppress(TimeoutError):
-                async with self.clock.timeout(seconds):
-                    await event.wait()
+            with contextlib.suppress(TimeoutError), self.clock.timeout(seconds):
+                await event.wait()
         return event.is_set()
 
     def now_ms(self) -> int:
@@ -401,17 +406,12 @@ class TransactionRetries:
 
     async def begin(self) -> Run:
         """Starts a run. Raises TimedOut, or another DHTError."""
-        while self.left_s > 0:
+        while (left_s := self.left_s) > 0:
             run = Run(self, self._steps.new_attempt(self._min_since, self._until, self.clock, self._fence))
-            self.clock.keys.update(self._keys)
             try:
-                if self._keys and not self.alone:
-                    run.member = self._join(self._keys)
-                    await run.await_turn()
-                elif self.locks_first:
-                    await run.attempt.lock_keys(self._keys, first_retry=self._losses == 1)
-                    if self._silent_s > 2 * HEARTBEAT_S:
-                        await run.attempt.locks.extend_heartbeat_timeout(min(2 * self._silent_s, self.left_s))
+                if self._keys:
+                    await self._reserve_keys(run)
+                    left_s = self.left_s
             except (Conflict, ClockSkew) as conflict:
                 await self._prepare_rerun(run, conflict if run.member is None else run.member.failure)
             except BaseException as error:
@@ -419,10 +419,21 @@ class TransactionRetries:
                 self.raise_if_contended(error)
                 raise
             else:
-                run.slack_s = self.left_s
+                run.slack_s = left_s
                 self.clock.is_in_function = True
                 return run
         raise _conflict_timeout()
+
+    async def _reserve_keys(self, run: Run) -> None:
+        """Waits for the keys that earlier runs used, in a group or by locking them."""
+        self.clock.keys.update(self._keys)
+        if not self.alone:
+            run.member = self._join(self._keys)
+            await run.await_turn()
+        elif self.locks_first:
+            await run.attempt.lock_keys(self._keys, first_retry=self._losses == 1)
+            if self._silent_s > 2 * HEARTBEAT_S:
+                await run.attempt.locks.extend_heartbeat_timeout(min(2 * self._silent_s, self.left_s))
 
     def join_if_busy(self, keys: Collection[bytes]) -> GroupMember | None:
         """Queues for a group if this client is writing one of these keys."""
@@ -527,17 +538,19 @@ class TransactionRetries:
     def _remember(self, run: Run) -> None:
         used = {*run.read_keys, *run.written}
         # The latest keys take priority, so that the locks stay bounded when every run uses different keys.
-        self._keys = set([*sorted(used), *sorted(self._keys - used)][:KEYS_MAX])
+        self._keys = set([*sorted(used), *sorted(set(self._keys) - used)][:KEYS_MAX])
 
     async def _prepare_rerun(self, run: Run, failure: Exception | None) -> None:
         run.abandon()
         self._remember(run)
         if isinstance(failure, RunAloneWithoutLocks):
-            self._keys.clear()
+            self._keys = ()
         self._min_since = failure.min_since if isinstance(failure, Conflict) else 0
         self._losses += 1
         self.clock.is_contended = True
         self._contended = self._contended or isinstance(failure, Conflict)
         self.alone = self.alone or isinstance(failure, RunAlone)
         if self.alone or self._losses > 1:  # Otherwise the members of a group that lost would not meet again.
-            await asyncio.sleep(self.core.rng.random() * self._backoff.next_s())
+            pause_s = Backoff(BACKOFF_MIN_S, BACKOFF_MAX_S).after(self._pauses)
+            self._pauses += 1
+            await asyncio.sleep(self.core.rng.random() * pause_s)

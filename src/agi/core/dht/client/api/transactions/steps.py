@@ -12,7 +12,7 @@ from agi.core.dht.client.core.base import ClientCore
 from agi.core.dht.protocol.registers import step_ops
 from agi.core.dht.protocol.registers.consensus import COMMIT_ALL
 from agi.core.dht.protocol.wire.messages import Op, OpResult
-from agi.core.dht.runtime.call_clock import CallClock
+from agi.core.dht.runtime.call_clock import CallClock, LateTimers
 from agi.core.dht.transactions.attempt import RESOLVE_TIMEOUT_S, Attempt
 from agi.core.dht.transactions.groups import GroupQueue
 from agi.core.dht.transactions.known_versions import KnownVersions
@@ -33,6 +33,8 @@ class ClientSteps:
 
     def __init__(self, core: ClientCore) -> None:
         self._core = core
+        self.monotonic = core.clock.monotonic
+        self.late_timers = LateTimers()
         self._cleanup_tasks: set[asyncio.Future[None]] = set()
         """Cleanup tasks of transactions that have already returned to their callers."""
         self._resolved: dict[bytes, list[bytes]] = {}
@@ -47,9 +49,6 @@ class ClientSteps:
         now, write_s = self._core.pace()
         return Attempt(self, max(min_since, now), until, max(VALIDATE_S, 10 * write_s), fence, self._known, clock)
 
-    def monotonic(self) -> float:
-        return self._core.clock.monotonic()
-
     def operate(self, op: Op, seconds: float) -> Awaitable[OpResult]:
         if op.kind != COMMIT_ALL or op.tx is None:
             return self._core.try_execute(op, _round_down(seconds), counted=False)
@@ -62,14 +61,14 @@ class ClientSteps:
             for cache in self._core.caches:  # The batch names only the anchor (C1).
                 cache.wrote(written)
 
-    async def read(self, keys: list[bytes], seconds: float) -> list[bytes | None]:
-        return await self._core.read_quorum_many(keys, _round_down(seconds), counted=False)
+    def read(self, keys: list[bytes], seconds: float) -> Awaitable[list[bytes | None]]:
+        return self._core.read_quorum_many(keys, _round_down(seconds), counted=False)
 
     async def read_summaries(self, keys: list[bytes], seconds: float) -> list[bytes | None]:
         return await record_reads.read_quorum_summaries(self._core, keys, _round_down(seconds))
 
-    async def read_together(self, keys: list[bytes], seconds: float) -> tuple[list[bytes | None], bool]:
-        return await record_reads.read_together(self._core, keys, _round_down(seconds), is_step=True)
+    def read_together(self, keys: list[bytes], seconds: float) -> Awaitable[tuple[list[bytes | None], bool]]:
+        return record_reads.read_together(self._core, keys, _round_down(seconds), is_step=True)
 
     async def last_version(self, key: bytes, seconds: float) -> tuple[int, bool]:
         return await record_reads.last_version(self._core, key, _round_down(seconds), counted=False)
