@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from agi.core.dht.client import DHTClient, Transaction
 from agi.core.dht.coordinator.consensus import decided
 from agi.core.dht.errors import Unavailable
-from agi.core.dht.node.grpc.transactions import NodeSteps
+from agi.core.dht.node.transactions import NodeSteps
 from agi.core.dht.protocol.formats.record import FLAGS, HEADER, UNVOTED
 from agi.core.dht.protocol.registers.consensus import (
     PUT,

@@ -7,8 +7,10 @@ from typing import Any, Generic, NamedTuple
 
 from agi.core.dht.client.codecs import RAW, Codec
 from agi.core.dht.client.type_variables import Value
-from agi.core.dht.errors import UNREADABLE, InvalidRequest, InvalidValue, StorageCorrupt
-from agi.core.dht.protocol.formats.streams import StoredEvent, encode, event_of
+from agi.core.dht.errors import InvalidRequest, InvalidValue
+from agi.core.dht.parts.stream_cursor import Page as Page
+from agi.core.dht.parts.stream_cursor import stored_events as stored_events
+from agi.core.dht.protocol.formats.streams import encode
 from agi.core.dht.protocol.registers.streams import APPEND_EVENTS_MAX
 
 EVENT_BYTES_MAX = 4 * 1024 * 1024
@@ -29,13 +31,6 @@ class StreamEvent(NamedTuple, Generic[Value]):
     value: Value
     writer: str
     begins: bool
-
-
-class Page(NamedTuple):
-    """Consecutive encoded events, and the offset of the first."""
-
-    offset: int
-    events: list[bytes]
 
 
 def check_codec(codec: Codec[Any] | None) -> Codec[Any]:
@@ -68,13 +63,6 @@ def encode_events(codec: Codec[Value], values: Iterable[Value]) -> list[bytes]:
                 f"one call can append at most {APPEND_EVENTS_MAX} events and {APPEND_BYTES_MAX} bytes: use a writer"
             )
     return events
-
-
-def stored_events(page: Page) -> list[StoredEvent]:
-    try:
-        return list(map(event_of, page.events))
-    except UNREADABLE as error:
-        raise StorageCorrupt(f"an event at or after offset {page.offset} cannot be decoded: {error}") from None
 
 
 def decode_events(codec: Codec[Value], page: Page) -> Iterator[StreamEvent[Value]]:
