@@ -33,6 +33,8 @@ COPIED_FIELDS = (
 """The fields of a node's statistics that are copied unchanged into its row in `agi-dht top` and the console."""
 NOT_CHECKED = "not checked, since repair.interval_ms is 0: whether replicas miss anything at "
 SPREAD = "Some keys have several replicas on one host. To spread them over the hosts:"
+JOINING = "joining: "
+"""How the `waiting_for` of a node that joins begins. Its progress follows."""
 OVERDUE_AFTER_S = 3600
 """Background work is reported once it is this late. A healthy run on a large store takes minutes."""
 _NUMBERS = ("no", "one", "two", "three", "four", "five", "six", "seven", "eight", "nine")
@@ -119,7 +121,8 @@ class ClusterState:
             nobody = {"node_id": "", "reachable": False}
             self.nodes += [{**nobody, "address": address, "error": error} for address, error in silent.items()]
         self.ready = bool(topology) and all(node.get("ready", False) for node in self.nodes)
-        self.tolerated = self._count_failures_tolerated() if topology else None
+        self._spares = self._spare_replicas() if topology else []
+        self.tolerated = min(self._spares, default=None)
         self._placed = Topology.from_reply(topology) if topology else None
         most = max(0, self.tolerated or 0)
         self.hosts_tolerated = None if self._placed is None else min(most, spare_hosts(self._placed, self.serving()))
@@ -129,9 +132,7 @@ class ClusterState:
         self.unchecked = unchecked(states)
         self._states = states
         self._down = {node["node_id"]: node for node in self.nodes if self._is_down(node)}
-        self._joining = {
-            name: state for name, state in sorted(states.items()) if state.get("waiting_for", "").startswith("joining:")
-        }
+        self._joining = _joining(states)
 
     def document(self) -> dict[str, Any]:
         """Returns what `agi-dht status --json` prints."""
@@ -156,9 +157,9 @@ class ClusterState:
         reached = {name for node in serving.values() for name, peer in node["peers"].items() if peer.get("connected")}
         return frozenset(name for name in serving if len(serving) == 1 or name in reached)
 
-    def _count_failures_tolerated(self) -> int:
-        """Returns how many more nodes may fail before some key has no quorum. Unlike `least_spare`, this allows for
-        broken connections: a key has a quorum only if one of its replicas is connected to a majority of them."""
+    def _spare_replicas(self) -> list[int]:
+        """Returns how many more nodes each replica set may lose before it has no quorum. Unlike `least_spare`, this
+        allows for broken connections: a set has a quorum only if one of its replicas is connected to a majority."""
         up = self.serving()
         reach = {
             node["node_id"]: up
@@ -171,7 +172,7 @@ class ClusterState:
             seen = [spare_replicas(replicas, reach.get(name, ())) for name in replicas]
             return min((count for count in seen if count >= 0), default=max(seen))
 
-        return min(map(spare, {part.replicas for part in _quorum_ring(self.topology).partitions()}))
+        return [*map(spare, {part.replicas for part in _quorum_ring(self.topology).partitions()})]
 
     @property
     def _is_healthy_local_store(self) -> bool:
@@ -188,7 +189,10 @@ class ClusterState:
         if self.tolerated is None:
             return Headline("The cluster has not formed yet.", "warn")
         factor = self.topology["factor"]
-        serves = any(node["reachable"] and node["ready"] for node in self.nodes)
+        # A node without a majority of the members is not ready, but still serves the keys that have a quorum.
+        serves = any(node["reachable"] and node["ready"] for node in self.nodes) or self.tolerated < 0 <= max(
+            self._spares
+        )
         return verdict(
             copies=_copies(self.topology), factor=factor, tolerated=max(0, self.tolerated) if serves else None,
             whole=not self.reasons and all(node["reachable"] for node in self.nodes), cut_off=self.tolerated < 0,
@@ -321,9 +325,8 @@ class ClusterState:
     def _other_reasons(self) -> Iterator[str]:
         """Yields the reasons for under-replication that do not follow from a node being down, each once."""
         for name, state in self._joining.items():
-            progress, _, obstacle = state["waiting_for"].partition("; ")
-            remark = f"; {obstacle}" if obstacle and not self._down else ""
-            yield f"{name} is {progress}{left_text(state.get('change', {}).get('left_s'))}{remark}"
+            obstacle = state["waiting_for"].partition("; ")[2]
+            yield _join_progress(name, state) + (f"; {obstacle}" if obstacle and not self._down else "")
         if self.topology:
             yield from missing(self.topology, self._states, described={*self._down, *self._joining})
 
@@ -517,6 +520,15 @@ def missing(topology: Mapping[str, Any], states: Answers, described: Collection[
     return lines
 
 
+def _joining(states: Answers) -> Answers:
+    return {name: state for name, state in sorted(states.items()) if state.get("waiting_for", "").startswith(JOINING)}
+
+
+def _join_progress(name: str, state: Mapping[str, Any]) -> str:
+    progress = state["waiting_for"].partition("; ")[0]
+    return f"{name} is {progress}{left_text(state.get('change', {}).get('left_s'))}"
+
+
 def _is_starting(state: Mapping[str, Any]) -> bool:
     """Whether a node has yet to try its peers, so that its view of them says nothing."""
     return str(state.get("waiting_for", "")).startswith("starting:")
@@ -658,6 +670,8 @@ def summarize(members: Sequence[Mapping[str, Any]], answers: Answers) -> dict[st
     recent = [answer["recent"] for answer in telling]
     reasons = _reasons(answers)
     ready = [answer for answer in telling if answer["ready"]]  # A node that is cut off sees no quorum for any key.
+    # A node without a majority of the members is not ready, but still serves the keys that have a quorum.
+    ready = ready or [each for each in telling if each.get("serves", True) and 0 < each.get("without_quorum", 0) < 1]
     hosts = [answer["hosts"] for answer in ready if answer.get("hosts")]
     return {
         "whole": not reasons and bool(telling),
@@ -697,6 +711,8 @@ def headline(summary: Mapping[str, Any]) -> str:
     count = summary["failures_tolerated"]
     if count is None:
         return f"{state}. No node serves requests."
+    if summary["without_quorum"]:
+        return f"{state}. Some keys cannot be read or written."
     if not count:
         return f"{state}. No further failure is tolerated."
     return f"{state}. {count} more node{'s' if count > 1 else ''} may fail."
@@ -719,7 +735,7 @@ def _reasons(answers: Answers) -> list[str]:
 
 def reasons_for_people(answers: Answers) -> list[str]:
     """Like the "missing" of `summarize`, but a node that its peers have lost gets one line. Failed safety checks come
-    first."""
+    first, and then the progress of joins."""
     silent = [name for name, answer in answers.items() if "error" in answer]
     reported = {reason for answer in answers.values() for reason in answer.get("missing", ())}
     implied = {reason for reason in reported if _follows_from_outage(reason, silent)}
@@ -731,7 +747,8 @@ def reasons_for_people(answers: Answers) -> list[str]:
             condensed[name] = {"error": next((state for state in states if state in reported), answer["error"])}
         else:
             condensed[name] = {**answer, "missing": [each for each in answer.get("missing", ()) if each not in implied]}
-    return [*violation_warnings(answers), *_reasons(condensed)]
+    joins = [_join_progress(name, answer) for name, answer in _joining(answers).items()]
+    return [*violation_warnings(answers), *joins, *_reasons(condensed)]
 
 
 def _follows_from_outage(reason: str, silent: Collection[str]) -> bool:
@@ -765,7 +782,7 @@ def _row(member: Mapping[str, Any], answer: Mapping[str, Any] | None) -> dict[st
     recent = answer.get("recent")
     if member["state"] == "normal":
         row["state"] = "ready" if answer.get("ready", True) else "waiting"
-    row["error"] = answer.get("waiting_for", "")
+    row["error"] = answer.get("waiting_for", "").removeprefix(JOINING if row["state"] == "joining" else "")
     if recent is not None:
         row["operations_s"] = _rate([recent], "replica_operations")
         row["p99_ms"] = in_ms(quantile(recent["replica_latencies"], 0.99))
@@ -816,8 +833,8 @@ def remedies(
         )
 
     is_behind = any("compared" in why for answer in heard.values() for why in answer.get("missing", ()))
-    if is_behind and len(heard) == len(members):
-        why = "Replicas have not been compared since a node was down. To repair them now:"
+    if is_behind and len(heard) == len(members) and not topology["in_transition"]:
+        why = "Some replicas have not been compared yet. To repair them now:"
         found.append((why, f"agi-dht repair{where}"))
     if any(answer.get("hosts", {}).get("can_spread") for answer in heard.values()):
         found.append((SPREAD, f"agi-dht spread{where}"))
