@@ -33,7 +33,7 @@ from agi.core.dht.node.grpc import jobs as grpc_jobs
 from agi.core.dht.node.grpc import locks as grpc_locks
 from agi.core.dht.node.grpc import queues as grpc_queues
 from agi.core.dht.node.handlers import queries, replica_requests
-from agi.core.dht.node.http import console, server
+from agi.core.dht.node.http import console, console_streams, console_values, server
 from agi.core.dht.node.lifecycle import leave, limits
 from agi.core.dht.observability import background_writer, log_rotation, rendering
 from agi.core.dht.protocol import admission, roles
@@ -258,6 +258,7 @@ A stream can be of any length.
 | Pause of writes for a snapshot | `--max-pause`, at most {snapshots.PAUSE_MS_MAX // 1000} s | the node resumes, and takes no part |
 | Queues in one node's metrics | {queue_stats.QUEUES_MAX:,}, longest wait first, of which {queue_stats.FINISHED_MAX} may be empty | `dht_queues_omitted` counts the others |
 | Value shown in the console | {size(console.PREVIEW_BYTES)} | the rest is not shown |
+| Result, payload or body shown in the console | {console_values.TEXT_CHARACTERS:,} characters; {console_streams.EVENT_CHARACTERS:,} of an event | the rest is not shown |
 
 ### Connections
 

@@ -18,6 +18,7 @@ from certificates import Certificates
 from cluster import CLOCK, LOST, Cluster
 from end_to_end import browser_support
 from end_to_end.browser_support import BROWSER, FLAGS
+from queues.runs_support import Agents, eventually
 from waiting import HANG_S
 
 from agi.core.dht.client import DHTClient
@@ -126,6 +127,16 @@ class Tab(browser_support.Tab):
         await self.call("Input.insertText", text=text)
         await self.run("document.querySelector('form').requestSubmit()")
 
+    async def type(self, text: str) -> None:
+        """Replaces the text of the focused field, and presses Enter."""
+        await self.run("document.activeElement.select()")
+        await self.call("Input.insertText", text=text)
+        await self.press_enter()
+
+    async def press_enter(self) -> None:
+        for kind in ("keyDown", "keyUp"):
+            await self.call("Input.dispatchKeyEvent", type=kind, key="Enter", windowsVirtualKeyCode=13, text="\r")
+
     async def reload(self) -> None:
         await self.run("document.querySelector('main').remove(); location.reload()")
 
@@ -176,7 +187,7 @@ PANELS = {
     "keys": ("There are no keys.", "order:", "more prefixes are not shown"),
     "list/order%3A": ("There are none.", "Unknown: ", "Next"),
     "key/order%3A1": ("No replica holds this key.", "Value\n\nUnknown: ", ORDER),
-    "key/other": ("No replica holds this key.", "No other replica holds this key.", "The key has no value."),
+    "key/other": ("No replica holds this key.", "The others did not answer.", "The key has no value."),
     "locks": ("No locks are held.", "Unknown: ", "More locks may be held."),
     "queues": ("There are none.", "no data from n1, n2", "2 more queues are not shown"),
     "search": ("No collections.", "Unknown: ", "notes:"),
@@ -540,3 +551,107 @@ async def test_errors_and_actions_hold_up_at_any_width(tmp_path: Path, monkeypat
             await tab.shows(None, "Not confirmed")
         await second.cancel()
         await tab.until("!document.body.innerText.includes('Not confirmed')")
+
+
+MARKUP = "<img src=x onerror=alert(1)><b>bold</b>"
+FOCUSED = "document.activeElement"
+OVERFLOWING = """[document.documentElement, ...document.querySelectorAll('.frame')]
+    .filter((each) => each.scrollWidth > each.clientWidth).length"""
+
+
+@pytest.mark.long
+@pytest.mark.skipif(BROWSER is None, reason="there is no Chromium")
+@pytest.mark.timeout(300)
+async def test_a_run_is_cancelled_resumed_and_answered(tmp_path: Path) -> None:
+    async with Cluster(1) as cluster, _tab(cluster, tmp_path) as tab:
+        agents = Agents(None, cluster, await cluster.client(timeout=WAIT_S))
+        agents.broken.add("slow")
+
+        async def agent(job, tools):
+            await job.step(f"plan {MARKUP}", agents.do, "plan")
+            await job.gather("research", tools, queue=agents.tools)
+            return await job.ask(f"publish {MARKUP}?", f"Dear {MARKUP},\nhello.", timeout=3600)
+
+        agents.serve(agent)
+        run = await agents.runs.submit(["quick", "slow"], key="report")
+        await tab.shows("job/runs?name=report", "A run of", f"plan {MARKUP}", "gather: 2 jobs", "in tools, running")
+        await tab.click("Cancel with children")
+        assert await tab.run("asked") == "Cancel job “report” and its unfinished children?"
+        await tab.shows(None, "research\ttools\tcancelled")
+        await tab.until(f"{FOCUSED}.innerText === 'report'")
+
+        async def has_closed_gate() -> bool:
+            return not [key async for key in agents.client.iterate_keys("queue:runs:job-pending:")]
+
+        await eventually(has_closed_gate)
+        agents.broken.clear()
+        await tab.click("Resume")
+        await tab.shows(None, f"Question publish {MARKUP}?", f"Dear {MARKUP},\nhello.", "60 min left")
+        await tab.run("document.querySelector('.question input').focus()")
+        await tab.type("yes")
+        await tab.shows(None, "an answer must be JSON")
+        await tab.type(json.dumps(MARKUP))
+        await tab.until(f"{FOCUSED}.innerText.startsWith('Answered')")
+        assert await run.result(WAIT_S) == MARKUP
+        await tab.shows(None, f'Result\n"{MARKUP}"')
+        assert agents.log.count("plan") == agents.log.count("quick") == 1
+        assert await tab.run("document.querySelectorAll('main img, main b').length") == 0
+        await agents.stop()
+
+
+@pytest.mark.long
+@pytest.mark.skipif(BROWSER is None, reason="there is no Chromium")
+@pytest.mark.timeout(300)
+async def test_every_table_fits_the_window_and_shows_text_as_text(tmp_path: Path) -> None:
+    async with Cluster(3) as cluster, _tab(cluster, tmp_path) as tab:
+        client = await cluster.client(timeout=WAIT_S)
+        await client.queue("renderings of the night").add(MARKUP.encode())
+        approval = await client.queue("approvals").submit(b"refund 7", delay=7200)
+        await client.stream(MARKUP).append_many([b"long " * 200, MARKUP.encode()])
+        for node in cluster.living():
+            await node.queue_stats.poll()
+        views = {
+            "overview": ("n2", "disk free"),
+            "replication": ("n2",),
+            "queues": ("renderings",),
+            "locks": ("nightly/report",),
+            f"job/approvals?name={approval.id}": ("delayed", "refund 7", "due in ", f"--resolve {approval.id}"),
+            "streams": (MARKUP,),
+            f"stream/{quote(MARKUP, safe='')}": (f"Events of {MARKUP}", "has 2 events"),
+        }
+        async with client.lock("nightly/report", ttl=600):
+            for view, texts in views.items():
+                await tab.shows(view, *texts)
+                for width in (375, 540, 900, 700):
+                    await tab.resize(width)
+                    await tab.until(f"innerWidth === {width} && {OVERFLOWING} === 0")
+                await tab.resize(1280)
+                await tab.until("!document.querySelector('.cards')")
+                assert await tab.run("document.querySelectorAll('main img, main b').length") == 0
+
+
+@pytest.mark.long
+@pytest.mark.skipif(BROWSER is None, reason="there is no Chromium")
+@pytest.mark.timeout(300)
+async def test_the_keyboard_keeps_its_focus_and_finds_its_way_back(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(console, "KEYS_MAX", 1)
+    async with Cluster(1) as cluster, _tab(cluster, tmp_path) as tab:
+        client = await cluster.client(timeout=WAIT_S)
+        await client.put_many(dict.fromkeys(["k:1", "k:2", "k:3"], b""))
+        await client.queue("q").submit(b"", key="frame")
+        for view, shown, text, found in [("jobs/q", "frame", "frame", "A job of"), ("keys", "k:", "k:", "k:1")]:
+            await tab.shows(view, shown)
+            await tab.run("document.querySelector('input').focus()")
+            await tab.type(text)
+            await tab.shows(None, found)
+            await tab.until(f"{FOCUSED}.value === {json.dumps(text)}")
+
+        for link, keys in [("Next", ["k:2", "k:3", "k:3"]), ("Previous", ["k:2", "k:1", "k:1"])]:
+            await tab.run(f"[...document.querySelectorAll('a')].find((each) => each.innerText === '{link}').focus()")
+            for key in keys:
+                await tab.press_enter()
+                await tab.shows(None, key)
+                assert await tab.run(f"{FOCUSED}.innerText") == link
+        assert await tab.run("location.hash") == "#list/k%3A"

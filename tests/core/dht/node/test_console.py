@@ -12,9 +12,10 @@ from waiting import HANG_S, until
 
 from agi.core.dht.errors import Unavailable
 from agi.core.dht.node.http import console as module
-from agi.core.dht.node.http import long_poll
-from agi.core.dht.node.http.console import WAITING_MAX, Console, refused
+from agi.core.dht.node.http import console_viewer, long_poll
+from agi.core.dht.node.http.console import WAITING_MAX, Console
 from agi.core.dht.node.http.console_source import NodeSource
+from agi.core.dht.node.http.console_viewer import refused
 from agi.core.dht.node.http.endpoints import _metrics
 from agi.core.dht.node.http.server import CONNECTIONS_MAX, Answer, HttpServer, PageRequest
 from agi.core.dht.protocol.access import Permissions, Principal
@@ -432,7 +433,7 @@ async def test_users_see_only_the_queues_that_they_may_read(monkeypatch: pytest.
 async def test_a_listing_does_not_reveal_the_names_of_tree_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "KEYS_MAX", 1)
     permissions = Permissions(read=(b"resp:a", b"z"))
-    monkeypatch.setattr(module, "LISTING_TIME_LIMIT_S", -1)  # Every page ends the search.
+    monkeypatch.setattr(console_viewer, "LISTING_TIME_LIMIT_S", -1)  # Every page ends the search.
     monkeypatch.setattr(NodeSource, "reads", lambda self, who, key: permissions.reads(key))
     monkeypatch.setattr(NodeSource, "readable", lambda self, who: permissions.readable)
     async with Cluster(1, factor=1) as cluster:

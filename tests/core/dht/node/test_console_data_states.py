@@ -18,6 +18,7 @@ from agi.core.dht import DHTClient, Unavailable
 from agi.core.dht.client.api.base import core_of
 from agi.core.dht.node import queue_stats
 from agi.core.dht.node.http import console as module
+from agi.core.dht.node.http import console_viewer
 from agi.core.dht.node.http.console import Console
 from agi.core.dht.node.http.console_source import NodeSource
 from agi.core.dht.node.http.prometheus import NodeSamples
@@ -206,8 +207,9 @@ def test_lists_are_filtered_before_they_are_limited(monkeypatch: pytest.MonkeyPa
     permissions = Permissions(read=(b"z:", b"z:1", b"queue:z:"), lock=(b"z",))
     monkeypatch.setattr(NodeSource, "reads", lambda self, who, key: permissions.reads(key))
     monkeypatch.setattr(NodeSource, "readable", lambda self, who: permissions.readable)
-    for name in ("LOCKS_MAX", "KEYS_MAX", "PREFIXES_MAX", "QUEUES_MAX", "SCAN_LIMIT_MAX"):
+    for name in ("LOCKS_MAX", "KEYS_MAX", "PREFIXES_MAX", "QUEUES_MAX"):
         monkeypatch.setattr(module, name, 2)
+    monkeypatch.setattr(console_viewer, "SCAN_LIMIT_MAX", 2)
     monkeypatch.setattr(queue_stats, "QUEUES_MAX", 2)
 
     async def scenario(cluster: Cluster, client: DHTClient) -> None:
@@ -218,7 +220,7 @@ def test_lists_are_filtered_before_they_are_limited(monkeypatch: pytest.MonkeyPa
         async with client.lock("z"):
             found = await panel(cluster, "locks")
             assert ([lock["name"] for lock in found["locks"]], found["all"]) == (["z"], True)
-            with mock.patch.object(module, "LISTING_TIME_LIMIT_S", -1):
+            with mock.patch.object(console_viewer, "LISTING_TIME_LIMIT_S", -1):
                 assert await panel(cluster, "locks") == {"locks": [], "all": False}
             async with client.lock("a"), client.lock("b"):
                 assert not (await panel(cluster, "locks"))["all"]

@@ -12,11 +12,11 @@ from urllib.parse import urlencode
 import pytest
 from certificates import Certificates
 from cluster import CLOCK, WAIT_S, Cluster
-from node.console_support import _ask, _console
+from node.console_support import OWN_PAGE, _ask, _console, page_of
 from waiting import HANG_S
 
 from agi.core.dht.node.http import console as module
-from agi.core.dht.node.http import console_jobs, console_queues
+from agi.core.dht.node.http import console_job, console_jobs, console_queues
 from agi.core.dht.node.http.console import Console
 from agi.core.dht.node.http.console_source import NodeSource
 from agi.core.dht.node.http.endpoints import admin_server
@@ -24,8 +24,6 @@ from agi.core.dht.node.http.server import PageRequest
 from agi.core.dht.node.queue_stats import POLL_S
 from agi.core.dht.protocol.access import Principal
 from agi.core.dht.queues import entries
-
-OWN_PAGE = {"host": "localhost", "x-agi-dht-console": "1", "sec-fetch-site": "same-origin"}
 
 
 @pytest.mark.parametrize(("size", "read_bytes"), [(10, 1 << 20), (700, 1 << 20), (700, 1)])
@@ -73,6 +71,12 @@ async def test_every_job_is_listed_once_under_its_state(
             kinds = ("submitted",) if state == "blocked" else ("added", "submitted")
             expected = [body.decode().strip() for kind in kinds for body in bodies(f"{kind}-{state}")]
             assert sorted(row["body"].strip(" …") for row in await listed(state)) == expected
+        page = await page_of(cluster)
+        for row in [row for state in (*console_jobs.PLACES, "cancelled") for row in await listed(state)]:
+            shown = await page.job("q", row["id"])
+            assert shown.get("seconds") == pytest.approx(row.pop("seconds", None), abs=1)
+            assert [name for name, value in row.items() if (shown.get(name) or None) != (value or None)] == []
+            assert bool(shown.get("resolve")) == (row["state"] in ("waiting", "delayed") and "priority" in row)
         assert {row["error"] for row in await listed("dead")} == {"no such file"}
         rows = {row["id"]: row for row in await listed("running")}
         assert rows.keys() == running.keys()
@@ -84,6 +88,36 @@ async def test_every_job_is_listed_once_under_its_state(
         assert overview["more"] == [*console_jobs.PLACES, "finished"]
         for query in ("state=lost", "state=waiting&after=x"):
             assert (await _ask(console, "/console/jobs", f"queue=q&{query}"))[0] == 400
+
+
+@pytest.mark.parametrize(
+    ("result", "shown"),
+    [
+        (None, "None"),
+        ("two\nlines", "two\nlines"),
+        ({"loss": 0.5, 7: b"\0"}, "{'loss': 0.5, 7: b'\\x00'}"),
+        (b"cos\nsystem\n\x80.", "cos\nsystem\n\\x80."),
+        ("é" * 20_000, "é" * 16_000 + "…"),
+        (bytes(1 << 20), None),
+    ],
+    ids=["none", "text", "mapping", "pickle", "long", "large"],
+)
+async def test_a_jobs_page_has_the_start_of_a_small_result(result: object, shown: str | None) -> None:
+    async with Cluster(1) as cluster:
+        handle = await (await cluster.client()).queue("q").submit(b"job")
+        await handle.resolve(result)
+        job = await (await page_of(cluster)).job("q", handle.id)
+    assert (job["state"], job["result"]) == ("done", shown)
+    assert f"--job {handle.id}" in job["print"]
+
+
+async def test_a_job_beyond_the_search_is_not_claimed_to_be_ready(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(console_job, "LOOKUP_BYTES", 500)
+    async with Cluster(1) as cluster:
+        handles = await (await cluster.client()).queue("q").submit_many([b"job"] * 10, delay=600)
+        page = await page_of(cluster)
+        jobs = [await page.job("q", handle.id) for handle in handles]
+    assert {(job["state"], job["is_unplaced"]) for job in jobs} == {("delayed", False), ("waiting", True)}
 
 
 async def test_the_list_has_empty_queues_and_marks_paused_ones(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -126,6 +160,7 @@ async def test_only_a_post_of_the_consoles_own_page_cancels() -> None:
                 (403, "POST", path, OWN_PAGE | {"sec-fetch-site": "same-site"}),
                 (403, "POST", path, OWN_PAGE | {"host": "example.org"}),
                 (403, "GET", "/console/jobs?queue=q", OWN_PAGE | {"host": "example.org"}),
+                *((403, "POST", path.replace("cancel", name), {"host": "localhost"}) for name in ("answer", "retry")),
                 (400, "POST", "/console/cancel?queue=q&id=7", OWN_PAGE),
                 (404, "POST", path.replace("queue=q", "queue=other"), OWN_PAGE),
                 (404, "POST", "/console/pause?queue=other", OWN_PAGE),

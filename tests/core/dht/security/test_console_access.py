@@ -31,14 +31,16 @@ async def test_the_console_lists_the_same_keys_as_a_client(role: str, tmp_path: 
 
 
 @pytest.mark.real_time
-@pytest.mark.parametrize("view", ["key", "value", "jobs", "find"])
+@pytest.mark.parametrize("view", ["key", "value", "jobs", "find", "steps", "children", "events"])
 async def test_a_denied_read_is_counted_and_audited(view: str, tmp_path: Path) -> None:
     async with Cluster(
         1, factor=1, certificates=Certificates(tmp_path / "certs"), auditor=audited(tmp_path)
     ) as cluster:
         node = cluster.node(0)
         ann = Principal("dht", "user", "ann", ("agent",))
-        request = PageRequest(f"/console/{view}", "key=plan&queue=plan&collection=plan", {}, "127.0.0.1", ann)
+        request = PageRequest(
+            f"/console/{view}", "key=plan&queue=plan&collection=plan&stream=plan", {}, "127.0.0.1", ann
+        )
         page = await Console(NodeSource(node), CLOCK)(request)
         assert page is not None
         assert page.status == 403

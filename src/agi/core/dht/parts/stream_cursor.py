@@ -6,12 +6,12 @@ import math
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from functools import partial
 from itertools import takewhile
-from typing import NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol, TypeVar
 
 from agi.core.dht.errors import UNREADABLE, EventsDropped, InvalidRequest, Overloaded, StorageCorrupt, Unavailable
 from agi.core.dht.parts.reassembly import read_attempts
 from agi.core.dht.protocol.formats.chunked_list import MEMBERS, PIECE, Segment, decode_index, members_of
-from agi.core.dht.protocol.formats.streams import StoredEvent, StreamHead, event_of, size_of
+from agi.core.dht.protocol.formats.streams import HEAD_PREFIX, StoredEvent, StreamHead, event_of, size_of
 from agi.core.dht.protocol.registers.streams import count_starting_within
 from agi.core.dht.runtime.retry import retry_until_known
 
@@ -163,6 +163,20 @@ class _ReadAhead:
                 following.append(segment)
         self._count = min(4 * self._count, READ_AHEAD_CHUNKS)
         return following
+
+
+def described(key: str, head: StreamHead, expires_ms: int) -> dict[str, Any]:
+    """Returns what a list of streams shows of one. The counts include dropped events that share a chunk with others."""
+    return {
+        "name": key.removeprefix(HEAD_PREFIX),
+        "events": head.end - head.dropped,
+        "bytes": head.size,
+        "last_offset": head.end,
+        "closed": head.is_closed,
+        "expires_ms": expires_ms or None,
+        "max_length": head.retention.max_length or None,
+        "max_bytes": head.retention.max_bytes or None,
+    }
 
 
 def segments_in(index: bytes) -> list[Segment]:

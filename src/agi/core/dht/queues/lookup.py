@@ -6,15 +6,19 @@ import math
 import re
 from collections.abc import AsyncGenerator
 from contextlib import aclosing, suppress
+from functools import partial
 from typing import Literal, NamedTuple
 
+from msgspec.structs import replace
+
 from agi.core.dht.errors import InvalidKey, NotFound
-from agi.core.dht.protocol.registers.queues import StoredJob, job_of
-from agi.core.dht.queues.admin import READ_JOBS
+from agi.core.dht.protocol.registers.queues import InFlightJob, QueueHead, StoredJob, job_of
+from agi.core.dht.queues.admin import READ_JOBS, running_jobs
 from agi.core.dht.queues.arguments import idempotency_key_of
 from agi.core.dht.queues.entries import EntryReader
+from agi.core.dht.queues.keys import time_of
 from agi.core.dht.queues.operations import QueueSteps, dead_record_of
-from agi.core.dht.queues.records import JobRecord, is_job_id, job_id_for_key
+from agi.core.dht.queues.records import JobRecord, Phase, is_job_id, job_id_for_key
 from agi.core.dht.queues.submitted import JobRecords
 
 _ADDED_ID = re.compile("[0-9a-f]{16,32}")
@@ -23,12 +27,19 @@ ENTRY_OVERHEAD = 100
 
 
 class AddedJob(NamedTuple):
-    """A job from `add`. It has no record, so its state is the place where the queue stores it."""
+    """A job in the place where the queue stores it. That is the state of a job from `add`, which has no record.
+
+    Attributes:
+        at_ms: when it started, began to wait or failed, or when it is due.
+        worker: the host and process that are running it.
+    """
 
     state: Literal["running", "waiting", "delayed", "dead"]
     stored: StoredJob
     attempts: int
     error: str = ""
+    at_ms: int = 0
+    worker: str = ""
 
 
 async def find_job(plain: QueueSteps, name: str, bytes_max: float = math.inf) -> JobRecord | AddedJob:
@@ -56,33 +67,69 @@ async def find_job(plain: QueueSteps, name: str, bytes_max: float = math.inf) ->
     raise NotFound(f"{missing}: it is unknown or has expired, or it was added without a handle and is done")
 
 
+async def find_entry(lane: QueueSteps, record: JobRecord, bytes_max: float) -> AddedJob | None:
+    """Returns the entry of a submitted job in its lane. Returns None if it has none, has just moved, or waits behind
+    `bytes_max` of other jobs."""
+    if record.state == "failed":
+        candidates = _dead(lane, lane.keys.dead + record.entry.hex())
+    elif record.state in ("running", "cancelled"):
+        head = await lane.head()
+        candidates = _running(lane, replace(head, taken=[*filter(partial(_is_attempt, record), head.taken)]))
+    elif record.phase is Phase.QUEUED:
+        candidates = _queued(lane)
+    else:
+        return None
+    size = 0
+    async with aclosing(candidates):
+        async for job in candidates:
+            if job.stored.id == record.entry:
+                return job
+            size += len(job.stored.body) + ENTRY_OVERHEAD
+            if size > bytes_max:
+                break
+    return None
+
+
+def _is_attempt(record: JobRecord, taken: InFlightJob) -> bool:
+    return record.run == (taken.worker, taken.number)
+
+
 async def _candidates(plain: QueueSteps, name: str) -> AsyncGenerator[AddedJob, None]:
     """Yields the added jobs that may have a name. A job that moves meanwhile may be missed."""
     keys = plain.keys
     if _ADDED_ID.fullmatch(name):
         async for job in _dead(plain, keys.dead + name):
             yield job
-    head = await plain.head()
-    for taken in head.taken:
-        for stored in map(job_of, await plain.jobs_of(taken.run)):
-            yield AddedJob("running", stored, stored.tries + taken.tries + 1)
-    async for job in _dead(plain, keys.dead):
-        yield job
-    async for page in plain.pages(keys.later, f"{keys.later}~", READ_JOBS):
-        for stored in (job_of(value) for _, value in page):
-            yield AddedJob("delayed", stored, stored.tries)
+    for place in (_running(plain, await plain.head()), _dead(plain, keys.dead), _queued(plain)):
+        async for job in place:
+            yield job
+
+
+async def _running(lane: QueueSteps, head: QueueHead) -> AsyncGenerator[AddedJob, None]:
+    for taken, running in zip(head.taken, await running_jobs(lane, head), strict=True):
+        for stored in map(job_of, await lane.jobs_of(taken.run)):
+            yield AddedJob("running", stored, stored.tries + taken.tries + 1, "", taken.since_ms, running.worker)
+
+
+async def _queued(lane: QueueSteps) -> AsyncGenerator[AddedJob, None]:
+    later = lane.keys.later
+    async for page in lane.pages(later, f"{later}~", READ_JOBS):
+        for key, value in page:
+            stored = job_of(value)
+            yield AddedJob("delayed", stored, stored.tries, at_ms=time_of(key, later))
+    head = await lane.head()
     position = 0
     while True:  # A reader keeps what it has read, so each one covers only a part.
         reader = EntryReader()
-        async for place, stored in reader.waiting(plain, head, position):
+        async for place, stored in reader.waiting(lane, head, position):
             position = place + 1
-            yield AddedJob("waiting", stored, stored.tries)
+            yield AddedJob("waiting", stored, stored.tries, at_ms=stored.added_ms)
         if not reader.is_exhausted:
             break
 
 
-async def _dead(plain: QueueSteps, prefix: str) -> AsyncGenerator[AddedJob, None]:
-    async for page in plain.pages(prefix, f"{prefix}~", READ_JOBS):
-        for packed, error, _ in (dead_record_of(value) for _, value in page):
+async def _dead(lane: QueueSteps, prefix: str) -> AsyncGenerator[AddedJob, None]:
+    async for page in lane.pages(prefix, f"{prefix}~", READ_JOBS):
+        for packed, error, died_ms in (dead_record_of(value) for _, value in page):
             stored = job_of(packed)
-            yield AddedJob("dead", stored, stored.tries, error)
+            yield AddedJob("dead", stored, stored.tries, error, died_ms)

@@ -37,7 +37,7 @@ def verify(context: click.Context, files: tuple[Path, ...], certs: Path | None) 
     An entry is written before its request runs, so the request may have failed, and a node with a full disk refuses it.
     Entries survive kill -9, but a power loss can lose the last second, or leave a gap that is reported as tampering.
 
-    The log omits HTTP requests other than refused ones and those for the console's keys and locks, failed TLS
+    The log omits HTTP requests other than refused ones and those for the console's data and actions, failed TLS
     handshakes of gRPC clients, and the addresses and logins of Redis clients. A wrong Redis password appears in the
     node's own log.
 

@@ -17,6 +17,7 @@ from agi.core.dht.cli.options import given_options, warn_unused
 from agi.core.dht.cli.transfer import files
 from agi.core.dht.client.streams.events import EVENT_BYTES_MAX
 from agi.core.dht.errors import DHTError, InvalidValue
+from agi.core.dht.parts.stream_cursor import described
 from agi.core.dht.protocol.formats.streams import HEAD_PREFIX, MARK, head_of
 
 if TYPE_CHECKING:
@@ -132,17 +133,7 @@ def _list(client: SyncDHTClient, prefix: str, limit: int | None) -> None:
 def _described(client: SyncDHTClient, prefix: str) -> Iterator[dict[str, Any]]:
     for entry in client.iterate_entries(HEAD_PREFIX + prefix):
         if entry.value.startswith(MARK):
-            head = head_of(entry.value)
-            yield {
-                "name": entry.key.removeprefix(HEAD_PREFIX),
-                "events": head.end - head.dropped,
-                "bytes": head.size,
-                "last_offset": head.end,
-                "closed": head.is_closed,
-                "expires_ms": entry.expires_ms or None,
-                "max_length": head.retention.max_length or None,
-                "max_bytes": head.retention.max_bytes or None,
-            }
+            yield described(entry.key, head_of(entry.value), entry.expires_ms)
 
 
 def _print(events: Generator[StreamEvent[bytes], None, None], limit: int | None, *, flushes: bool) -> None:

@@ -1,8 +1,8 @@
-"""Fetches the cluster state and the keys that the web console displays, and cancels jobs for it."""
+"""Fetches the cluster state and the keys that the web console displays, and changes jobs for it."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from functools import partial
 from typing import Any, Protocol
 
@@ -10,6 +10,7 @@ import msgspec
 
 from agi.core.dht.coordinator.coordinator import replied
 from agi.core.dht.errors import DHTError, NotReady
+from agi.core.dht.node.job_retries import NodeRetries
 from agi.core.dht.node.node import ClusterNode
 from agi.core.dht.node.queue_store import NodeQueueStore
 from agi.core.dht.protocol.access import EVERY, Principal, before_reserved
@@ -20,6 +21,8 @@ from agi.core.dht.protocol.wire.search_messages import Nearest, NearestReply
 from agi.core.dht.queues.keys import QueueKeys
 from agi.core.dht.queues.lanes import Lanes
 from agi.core.dht.queues.operations import QueueSteps
+from agi.core.dht.queues.records import Result
+from agi.core.dht.queues.runs import Runs
 from agi.core.dht.queues.submitted import JobRecords
 from agi.core.dht.ring.transition import JointRing
 from agi.core.dht.runtime.tasks import in_thread
@@ -80,6 +83,18 @@ class Source(Protocol):
 
     def lanes(self, queue: str) -> Lanes:
         """Returns the operations on a whole queue."""
+
+    async def get(self, keys: Collection[str]) -> dict[str, bytes | None]:
+        """Returns the stored values of some keys. Raises DHTError."""
+
+    async def cancel(self, queue: str, job_id: str, *, dependencies: bool) -> bool:
+        """Acts as `JobHandle.cancel` does."""
+
+    async def answer(self, queue: str, job_id: str, question_id: str, answer: Result) -> bool:
+        """Acts as `JobHandle.answer` does."""
+
+    async def retry(self, queue: str, job_id: str, authorize: Callable[[str], None]) -> bool:
+        """Acts as `JobHandle.retry` does. `authorize` raises for another queue that the user may not write."""
 
     def authorize_queue_write(self, peer: str, who: Principal | None, queue: str, what: str) -> None:
         """Audits a change of a queue. Raises AccessDenied unless the principal may write the queue's keys, or another
@@ -160,6 +175,19 @@ class NodeSource:
 
     def lanes(self, queue: str) -> Lanes:
         return Lanes(QueueSteps(NodeQueueStore(self._node, RETRY_S), QueueKeys(queue), 1))
+
+    async def get(self, keys: Collection[str]) -> dict[str, bytes | None]:
+        return await NodeQueueStore(self._node, RETRY_S).get(keys)
+
+    async def cancel(self, queue: str, job_id: str, *, dependencies: bool) -> bool:
+        return await self.jobs(queue).cancel(job_id, dependencies=dependencies)
+
+    async def answer(self, queue: str, job_id: str, question_id: str, answer: Result) -> bool:
+        is_answered, _ = await Runs.of(self.jobs(queue)).answer(job_id, question_id, answer)
+        return is_answered
+
+    async def retry(self, queue: str, job_id: str, authorize: Callable[[str], None]) -> bool:
+        return await NodeRetries(self._node, RETRY_S).retry(queue, job_id, authorize)
 
     def authorize_queue_write(self, peer: str, who: Principal | None, queue: str, what: str) -> None:
         node = self._node

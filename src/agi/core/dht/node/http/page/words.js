@@ -33,6 +33,12 @@ export function time(seconds) {
   return new Date(seconds * 1000).toLocaleTimeString("en-GB");
 }
 
+/** A time of day, with its date unless that is today. */
+export function moment(ms) {
+  const date = new Date(ms);
+  return date.toDateString() === new Date().toDateString() ? time(ms / 1000) : date.toLocaleString("en-GB");
+}
+
 /** A list of nodes, shortened if it is long. */
 export function nodes(names) {
   return names.length > 5 ? `${names.slice(0, 4).join(", ")} and ${names.length - 4} other nodes` : names.join(", ");
