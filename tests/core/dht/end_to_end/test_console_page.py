@@ -607,6 +607,7 @@ async def test_every_table_fits_the_window_and_shows_text_as_text(tmp_path: Path
         client = await cluster.client(timeout=WAIT_S)
         await client.queue("renderings of the night").add(MARKUP.encode())
         approval = await client.queue("approvals").submit(b"refund 7", delay=7200)
+        await client.queue("tenants").submit_many([b""] * 2, group=MARKUP)
         await client.stream(MARKUP).append_many([b"long " * 200, MARKUP.encode()])
         for node in cluster.living():
             await node.queue_stats.poll()
@@ -614,6 +615,7 @@ async def test_every_table_fits_the_window_and_shows_text_as_text(tmp_path: Path
             "overview": ("n2", "disk free"),
             "replication": ("n2",),
             "queues": ("renderings",),
+            "jobs/tenants": ("Groups", f"{MARKUP}\t2\t0"),
             "locks": ("nightly/report",),
             f"job/approvals?name={approval.id}": ("delayed", "refund 7", "due in ", f"--resolve {approval.id}"),
             "streams": (MARKUP,),

@@ -120,6 +120,31 @@ async def test_a_job_beyond_the_search_is_not_claimed_to_be_ready(monkeypatch: p
     assert {(job["state"], job["is_unplaced"]) for job in jobs} == {("delayed", False), ("waiting", True)}
 
 
+@pytest.mark.parametrize("server", ["node", "command"])
+async def test_groups_are_counted_and_a_retried_job_keeps_its_own(server: str) -> None:
+    async with Cluster(3) as cluster:
+        queue = (await cluster.client()).queue("q")
+        page = await page_of(cluster, server)
+        await queue.add(b"", delay=600)
+        assert not (await page.get("jobs", queue="q"))["has_groups"]
+        await queue.submit_many([b""] * 3, group="acme")
+        await queue.take(timeout=WAIT_S)
+        await queue.submit(b"")
+        handle = await queue.submit(b"", group="beta", priority="high")
+        await handle.cancel()
+        acme = {"name": "acme", "waiting": 2, "running": 1}
+        assert await page.get("groups", queue="q") == {"groups": [acme], "other_jobs": 1, "unchecked": 0}
+
+        await page.post("retry", queue="q", id=handle.id)
+        assert (await page.get("groups", queue="q"))["groups"] == [acme, {"name": "beta", "waiting": 1, "running": 0}]
+        assert (await page.job("q", handle.id))["group"] == "beta"
+        found = await page.get("jobs", queue="q", state="waiting")
+        assert (found["has_groups"], sorted(row["group"] for row in found["jobs"])) == (
+            True,
+            ["", "acme", "acme", "beta"],
+        )
+
+
 async def test_the_list_has_empty_queues_and_marks_paused_ones(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(console_queues, "PAGE_KEYS", 2)
     async with Cluster(3) as cluster:

@@ -31,7 +31,7 @@ async def test_the_console_lists_the_same_keys_as_a_client(role: str, tmp_path: 
 
 
 @pytest.mark.real_time
-@pytest.mark.parametrize("view", ["key", "value", "jobs", "find", "steps", "children", "events"])
+@pytest.mark.parametrize("view", ["key", "value", "jobs", "find", "groups", "steps", "children", "events"])
 async def test_a_denied_read_is_counted_and_audited(view: str, tmp_path: Path) -> None:
     async with Cluster(
         1, factor=1, certificates=Certificates(tmp_path / "certs"), auditor=audited(tmp_path)

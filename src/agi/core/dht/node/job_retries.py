@@ -11,6 +11,7 @@ from agi.core.dht.errors import DHTError, Unavailable, VersionConflict
 from agi.core.dht.node.components import NodeComponents
 from agi.core.dht.node.queue_store import NodeQueueStore
 from agi.core.dht.node.transactions import NodeSteps, commit_if_unchanged
+from agi.core.dht.protocol.features import GROUPS
 from agi.core.dht.protocol.formats.record import HEADER
 from agi.core.dht.protocol.registers.consensus import READ_NAME, READ_VALUE
 from agi.core.dht.protocol.registers.transaction_terms import NewValue
@@ -59,7 +60,9 @@ class NodeRetries:
         lanes = Lanes(QueueSteps(self._store, QueueKeys(queue), 1))
         if (retry := await prepare_retry(lanes, job_id, digest)) is None:
             return False
-        await lanes.open(retry.old.priority, is_for_gates=retry.gate is not None)
+        if retry.old.group:
+            GROUPS.check(self._node.cluster_revision())
+        await lanes.open(retry.old.priority, is_for_gates=retry.gate is not None, is_for_groups=bool(retry.old.group))
         while True:
             with suppress(VersionConflict):
                 return await self._commit(retry)

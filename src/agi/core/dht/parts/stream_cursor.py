@@ -165,7 +165,7 @@ class _ReadAhead:
         return following
 
 
-def described(key: str, head: StreamHead, expires_ms: int) -> dict[str, Any]:
+def described(key: str, head: StreamHead, expires_ms: int | None) -> dict[str, Any]:
     """Returns what a list of streams shows of one. The counts include dropped events that share a chunk with others."""
     return {
         "name": key.removeprefix(HEAD_PREFIX),

@@ -54,7 +54,8 @@ class Retry(NamedTuple):
         if self.gate is not None:  # It must wait for its dependencies again.
             deleted.append(keys.closed_gate(self.old.entry))
             return RetryWrites(record.gated_again(self.entry), deleted, {keys.gate(self.entry): self.gate}, None)
-        job = StoredJob(self.entry, self.found.body, added_ms=self.lane.store.arrival_ms(is_submitted=True))
+        now_ms = self.lane.store.arrival_ms(is_submitted=True)
+        job = StoredJob(self.entry, self.found.body, added_ms=now_ms, group=record.group)
         return RetryWrites(record.retried(self.entry), deleted, {}, OutboxEntry([job], 0))
 
 

@@ -60,7 +60,7 @@ class JobPage:
     async def _submitted(self, record: JobRecord) -> Row:
         job_id = record.job_id
         row = {"id": job_id, "state": record.state, **fields_of(record), "traceback": record.traceback}
-        row["print"] = self._command(f"--job {job_id}")
+        row["print"] = self._command(f"--job {row['id']}")
         if record.state == "done" and record.result is not None:
             return row | {"result": result_text(record.result)}
 

@@ -100,7 +100,7 @@ async def newest_events(viewer: Viewer) -> dict[str, Any]:
             events = await _events(reads, head, last, count, EVENT_CHARACTERS)
             break
     has_older = len(events) == count and last - count > head.dropped
-    return {"stream": described(key, head, 0), "events": events, "next": str(last - count) if has_older else ""}
+    return {"stream": described(key, head, None), "events": events, "next": str(last - count) if has_older else ""}
 
 
 async def _events(reads: _Reads, head: StreamHead, last: int, count: int, characters: int) -> list[Row]:

@@ -2,8 +2,8 @@
 import { html, useEffect, useRef, useState } from "./preact-htm.js";
 import { Folded, Pager, Subject, Table, pageStart } from "./parts.js";
 import { address, go, place } from "./place.js";
-import { ASK_MS, Answer, ask, said, useAnswers } from "./polling.js";
-import { counted, moment, span } from "./words.js";
+import { ASK_MS, Answer, ask, said, useAnswers, useCostlyAnswers } from "./polling.js";
+import { counted, moment, number, span } from "./words.js";
 
 const NOTICE_MS = 10000, FOUND_JOBS = 20, SEARCHED_PAGES = 50;
 const SEARCHED_STATES = ["blocked", "finished", "done", "failed", "cancelled"];
@@ -82,6 +82,7 @@ export function JobTable({ queue, jobs, caption, actions: { cancel, resume, outc
     ["detail", (job) => detailOf(queue, job), null, "wrap"],
     ["body", (job) => job.body && html`<code>${job.body}</code>`, null, "wrap"],
     ["priority", (job) => job.priority],
+    ...(jobs.some((job) => job.group) ? [["group", (job) => job.group, null, "wrap"]] : []),
     ["attempts", (job) => job.attempts, null, "n"],
     ["progress or error", (job) => (job.progress || job.error) && html`<div>${job.progress && html`<${Folded} text=${job.progress} />`}
       ${job.error && html`<div class="warn"><${Folded} text=${job.error} /></div>`}</div>`, null, "wrap"],
@@ -109,6 +110,18 @@ async function searchJobs(path, report) {
   return found;
 }
 
+function Groups({ queue }) {
+  const known = useCostlyAnswers(`console/groups?${new URLSearchParams({ queue })}`);
+  const caption = ({ other_jobs, unchecked }) => ["The groups that have waiting or running jobs.", other_jobs > 0 && `Not counted: ${counted(other_jobs, "job")} without a group, or of further groups.`,
+    unchecked > 0 && "The waiting jobs may include cancelled ones, because only the first are checked."].filter(Boolean).join(" ");
+  return html`<section><h2>Groups</h2><${Answer} known=${known} rows=${(found) => found.groups} none="No group is busy."
+    show=${(found) => html`<${Table} sorts="groups" caption=${caption(found)} rows=${found.groups} name=${(group) => group.name} columns=${[
+      ["group", (group) => group.name, null, "wrap"],
+      ["waiting", (group) => group.waiting, (group) => number(group.waiting), "n"],
+      ["running", (group) => group.running, (group) => number(group.running), "n"],
+    ]} />`} /></section>`;
+}
+
 /** A queue's first jobs in each state, or those in one state, a page at a time. */
 export function Jobs({ subject: queue, options }) {
   const state = options.get("state") ?? "", after = pageStart(options);
@@ -131,5 +144,6 @@ export function Jobs({ subject: queue, options }) {
       show=${(found) => html`<${JobTable} queue=${queue} jobs=${found.jobs} actions=${actions}
           caption="Select a job for its details and commands. Jobs from add cannot be cancelled, and disappear when they are done." />
         ${found.jobs.some((job) => job.state === "dead") && html`<p class="remedy">To retry all dead jobs: <code>${found.retry_dead}</code></p>`}`} />
-    <${Pager} next=${!known.found?.searching && known.found?.next} /></section>`;
+    <${Pager} next=${!known.found?.searching && known.found?.next} /></section>
+    ${known.found?.has_groups && html`<${Groups} queue=${queue} />`}`;
 }
