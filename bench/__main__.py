@@ -27,6 +27,7 @@ PROGRAMS = {
     "watching": Program("bench.watching", "one change for many watchers"),
     "queues": Program("bench.queues", "job queues beside a Redis list"),
     "jobs": Program("bench.jobs", "from submission to result, beside RQ and Celery"),
+    "runs": Program("bench.runs", "the steps and children of a run, beside DBOS"),
     "streams": Program("bench.streams", "event streams beside Redis streams and NATS JetStream"),
     "farm": Program("bench.farm", "a task farm beside Dask's scheduler"),
     "search": Program("bench.search", "vector search beside Chroma, pgvector and Redis"),

@@ -20,13 +20,11 @@ import asyncio
 import json
 import os
 import shutil
-import subprocess
 import sys
 import tempfile
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
@@ -35,7 +33,7 @@ from typing import Any
 import numpy as np
 from bench import pages, search_filters, search_start
 from bench.machine import provenance
-from bench.peers.processes import free_ports
+from bench.postgres_server import postgres_server
 from bench.redis_server import redis_server
 from bench.transport import OVER_TCP
 from bench.usage import children, rss_bytes, tree_cpu_s
@@ -198,17 +196,8 @@ def redis(directory: Path, data: Data, servers: Path | None) -> Iterator[str]:
 def postgres(directory: Path, data: Data, servers: Path | None) -> Iterator[str]:
     import psycopg
 
-    program = _program(servers, "postgres").resolve()
-    (port,) = free_ports(1)
-    user = "nobody" if os.getuid() == 0 else None  # It refuses to run as root.
-    if user:
-        shutil.chown(directory, user)
-    begin = [program.with_name("initdb"), "-D", directory / "data", "-U", "notes", "--auth=trust"]
-    subprocess.run(begin, user=user, cwd=directory, check=True, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
-    settings = ["-D", directory / "data", "-p", port, "-k", directory, "-c", "listen_addresses=127.0.0.1"]
-    with _running([program, *settings], directory, user) as pid:
-        place = f"host=127.0.0.1 port={port} user=notes dbname=postgres"
-        held = _until(lambda: psycopg.connect(place, autocommit=True))
+    with postgres_server(_program(servers, "postgres").resolve().parent) as (url, pid):
+        held = psycopg.connect(url, autocommit=True)
         held.execute("create extension vector")
         (version,) = held.execute("select extversion from pg_extension where extname = 'vector'").fetchone()
         held.execute(f"create table notes(id int primary key, part int, body text, embedding vector({DIMS}))")
@@ -241,18 +230,6 @@ def _program(servers: Path | None, name: str) -> Path:
     if found is None:
         raise FileNotFoundError(f"there is no {name} in {servers or 'the PATH'}")
     return Path(found).absolute()
-
-
-@contextmanager
-def _running(command: list[object], directory: Path, user: str | None = None) -> Iterator[int]:
-    words = [str(word) for word in command]
-    quiet = subprocess.DEVNULL
-    server = subprocess.Popen(words, cwd=directory, user=user, stdout=quiet, stderr=quiet)
-    try:
-        yield server.pid
-    finally:
-        server.terminate()
-        server.wait(30)
 
 
 def _until(call: Callable[[], Any]) -> Any:
