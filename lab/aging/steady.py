@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from statistics import median
 
 from agi.core.dht import DHTClient
 from agi.core.dht.testing import Simulation, quiet_logs, run_simulation
@@ -47,6 +48,6 @@ def records_by_window(name: str, nodes: int = 3, iterations: int = ITERATIONS, s
 
 
 def gets_dearer(costs: list[float]) -> bool:
-    """Whether the last two windows cost much more than each of the first three, in which caches fill."""
-    first = max(costs[:3])
+    """Whether the last two windows cost much more than the median of the first three, in which caches fill."""
+    first = median(costs[:3])
     return min(costs[-2:]) > max(RATIO_MAX * first, first + RISE_LEAST)

@@ -49,9 +49,11 @@ def test_a_steady_load_reads_no_more_records_at_the_end(name: str, nodes: int) -
 
 
 @pytest.mark.long
-def test_scans_that_skip_nothing_are_found(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("name", ["deleted_keys", "job_graphs"])
+def test_scans_that_skip_nothing_are_found(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(SparseRanges, "cover", lambda *_: None)
-    assert steady.gets_dearer(steady.records_by_window("deleted_keys"))
+    assert steady.gets_dearer(steady.records_by_window(name))
 
 
 def test_leaks_of_records_and_memory_are_found(monkeypatch: pytest.MonkeyPatch) -> None:
