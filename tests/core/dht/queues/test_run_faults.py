@@ -276,7 +276,9 @@ async def answers_any_question(self, job_id, question_id, answer, answer_by_id=s
 async def submits_before_the_wait(self, suspend=Runner._suspend):
     for name, wait in self._waits.items():
         if wait.write is not None:
-            await self._manager.client.transact(wait.write)
+            await self._manager.client.transact(
+                lambda tx, wait=wait: wait.write(tx, mock.Mock(for_children=lambda options: options))
+            )
             self._waits[name] = wait._replace(write=None)
     await suspend(self)
 

@@ -33,7 +33,7 @@ class Predictions:
     def check(self, expected: JobRecord, found: JobRecord | None) -> None:
         """Notes the record that a start has found. After a surprise, the producer's next job is read, which also finds
         a run of cancelled jobs (J7)."""
-        if found is None or not found.is_pending or found.keep_s != expected.keep_s:
+        if found is None or not found.is_pending or (found.keep_s, found.stage) != (expected.keep_s, expected.stage):
             self._last.pop(expected.entry[:SERIES_BYTES], None)
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 from collections.abc import Awaitable, Callable, Set
 from functools import partial
 from typing import TypeAlias
@@ -17,18 +18,27 @@ from agi.core.dht.client.queues.handles import JobHandle, dependency_of, digests
 from agi.core.dht.client.queues.record_writes import put_record, transact_when_possible
 from agi.core.dht.client.queues.submissions import JobOptions, Submitter
 from agi.core.dht.errors import InvalidRequest, JobCancelled, JobLost
+from agi.core.dht.queues.blocked import mark_blocked
 from agi.core.dht.queues.gates import Dependency, Gate, keys_that_fit
 from agi.core.dht.queues.origins import seen_of
-from agi.core.dht.queues.records import JobRecord, record_of
+from agi.core.dht.queues.records import JobRecord, Parent, record_of
 
+AWAITED_CHILDREN_MAX = 8
+"""Up to this many children each wake their run, which costs less than marking one after another (J11)."""
 MoreWrites: TypeAlias = Callable[[Transaction, JobRecord], Awaitable[JobRecord]]
 """Adds writes to a postponement's transaction, and returns the job's record with its own changes."""
 
 
 class Postponement:
-    """Gives the job of an attempt a new entry, whose gate has its old dependencies and then the new ones."""
+    """Gives the job of an attempt a new entry, whose gate has its old dependencies and then the new ones.
 
-    def __init__(self, submitter: Submitter, attempt: Attempt, gate: Gate) -> None:
+    Args:
+        is_born_blocked: whether it waits only for children that the same transaction submits, and holds (J23).
+    """
+
+    def __init__(self, submitter: Submitter, attempt: Attempt, gate: Gate, *, is_born_blocked: bool = False) -> None:
+        self._is_born_blocked = is_born_blocked
+        self._had_gate = bool(attempt.latest.stage)
         self._submitter = submitter
         self._attempt = attempt
         self._gate = gate
@@ -74,17 +84,36 @@ class Postponement:
 
     @classmethod
     async def of_run(
-        cls, submitter: Submitter, attempt: Attempt, run: bytes, children: list[Dependency], *, asks: bool
+        cls,
+        submitter: Submitter,
+        attempt: Attempt,
+        run: bytes,
+        children: list[Dependency],
+        *,
+        are_new: bool,
+        asks: bool,
     ) -> Postponement:
         """Makes a run wait for its children and its answers. Raises InvalidValue, AccessDenied, JobLost."""
         old = await attempt.gate() if attempt.latest.stage else Gate([], b"", 0)
         body = attempt.job.stored.body
         options = JobOptions(attempt.job.record.priority, 0, after=(*old.after, *children), digests=(*old.digests,))
         options.check_gate_size(len(body))
-        await submitter.check_access(options)
-        return cls(
-            submitter, attempt, replace(old, body=body, delay_s=0, watched=[], run=run, gathered=children, asks=asks)
-        )
+        is_born_blocked = are_new and not asks and not old.after
+        if not is_born_blocked:
+            await submitter.check_access(options)
+        gate = replace(old, body=body, delay_s=0, watched=[], run=run, gathered=children, asks=asks)
+        return cls(submitter, attempt, gate, is_born_blocked=is_born_blocked)
+
+    def for_children(self, options: JobOptions) -> JobOptions:
+        """Completes the options of the children that the transaction submits."""
+        if not self._is_born_blocked:
+            return options
+        parent = Parent(self._submitter.lanes.plain.keys.name, self._entry)
+        return dataclasses.replace(options, parent=parent, is_awaited=self._awaits_each_child)
+
+    @property
+    def _awaits_each_child(self) -> bool:
+        return len(self._gate.gathered) <= AWAITED_CHILDREN_MAX
 
     async def commit(self, delivery: Delivery) -> None:
         """Postpones the job in a transaction of its own, and removes its old entry. Raises JobLost."""
@@ -105,9 +134,10 @@ class Postponement:
             await transaction
         except JobCancelled:
             await self.cancel_dependencies()
+            await delivery.discard()
         else:
             await self.advance()
-        await delivery.discard()
+            await delivery.drop()
 
     async def write(self, tx: Transaction, more: MoreWrites | None = None) -> None:
         """Raises JobCancelled, or JobLost if the job has another outcome or entry."""
@@ -123,7 +153,8 @@ class Postponement:
         if record is None or record.entry != job.stored.id or not record.is_pending:
             raise JobLost(f"job {job.name} was finished, postponed or replaced by another process")
         changed = record if more is None else await more(tx, record)
-        put_record(tx, keys, record, changed.gated_again(self._entry))
+        gated = changed.gated_again(self._entry)
+        put_record(tx, keys, record, gated.blocked() if self._is_born_blocked else gated)
         put_fresh(tx, keys.gate(self._entry), self._gate.encode())
         widen(tx)
 
@@ -131,12 +162,22 @@ class Postponement:
         """Holds the dependencies for the new entry, and only then releases them for the old one. If that fails, a
         poll does it."""
         manager = self._submitter.manager
+        plain = self._submitter.lanes.plain
+        queue = plain.keys.name
+        entries = [] if self._is_born_blocked and self._awaits_each_child else [self._entry]
+        if self._had_gate:
+            entries.append(self._attempt.job.stored.id)
 
         async def steps() -> None:
-            for entry in (self._entry, self._attempt.job.stored.id):
-                await manager.resolver.advance(self._submitter.lanes.plain.keys.name, [entry])
+            for entry in entries:
+                await manager.resolver.advance(queue, [entry])
 
-        await asyncio.wait([manager.later(steps())])
+        if self._is_born_blocked:  # Their order is free, so they can share a batch with those of other runs.
+            manager.later(mark_blocked(plain.store, plain.keys, [self._entry]))
+            for entry in entries:
+                manager.resolver.advance_later(queue, entry)
+        else:
+            await asyncio.wait([manager.later(steps())])
 
     async def cancel_dependencies(self) -> None:
         """Extends a cancellation with `dependencies=True`, which has come first, to the new dependencies."""

@@ -12,7 +12,6 @@ import asyncio
 import dataclasses
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import suppress
-from functools import partial
 from typing import Any, NamedTuple, NoReturn
 
 from msgspec.structs import replace
@@ -47,7 +46,7 @@ class _Wait(NamedTuple):
 
     call: Call | None = None
     question: OpenQuestion | None = None
-    write: Callable[[Transaction], Awaitable[None]] | None = None
+    write: Callable[[Transaction, Postponement], Awaitable[None]] | None = None
 
 
 class Runner:
@@ -123,7 +122,11 @@ class Runner:
             ids = [job.id[:JOB_ID_BYTES] for job in jobs]
             self._grow(len(ids) * JOB_ID_BYTES)
             call = Call(name, "gather", [None] * len(ids), digest, ids, queue)
-            await self._wait(name, _Wait(call, write=partial(submitter.submit_on_commit, jobs=jobs, options=options)))
+
+            async def write(tx: Transaction, postponement: Postponement) -> None:
+                await submitter.submit_on_commit(tx, jobs, postponement.for_children(options))
+
+            await self._wait(name, _Wait(call, write=write))
         if call is None:
             return self._end(Call(name, "gather", []))
         return self._end(call if call.has_ended else self._note(await self._with_children(call)))
@@ -162,7 +165,7 @@ class Runner:
             )
         question = OpenQuestion(DATA + self._store.new_id(), now_ms + round(1000 * timeout_s))
 
-        async def write(tx: Transaction) -> None:
+        async def write(tx: Transaction, _: Postponement) -> None:
             self._put_chunks(tx, {question.id: histories.encode(prompt)})
 
         return _Wait(Call(prompt.name, "ask", [None], digest, [question.id]), question, write)
@@ -391,7 +394,10 @@ class Runner:
         asked = [wait.question for wait in waits if wait.question is not None]
         children = runs.awaited_children(self._calls | begun)
         asks = bool(asked or self._history.questions)
-        postponement = await Postponement.of_run(self._submitter, self._attempt, self._history.run, children, asks=asks)
+        are_new = bool(children) and children == runs.awaited_children(begun)
+        postponement = await Postponement.of_run(
+            self._submitter, self._attempt, self._history.run, children, are_new=are_new, asks=asks
+        )
 
         async def with_waits(tx: Transaction, record: JobRecord) -> JobRecord:
             if not self._owns(record):
@@ -401,7 +407,7 @@ class Runner:
             self._put_chunks(tx, chunks)
             for wait in waits:
                 if wait.write is not None:
-                    await wait.write(tx)
+                    await wait.write(tx, postponement)
             return replace(record, history=history)
 
         await postponement.commit_waits(self._delivery, with_waits)

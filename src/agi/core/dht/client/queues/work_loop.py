@@ -335,11 +335,12 @@ class WorkLoop:
                 task.cancel()
         try:
             error = task.exception()
-        except asyncio.CancelledError as cancellation:  # Its traceback shows where a coroutine was waiting.
+        except asyncio.CancelledError as cancellation:
             error = cancellation
-            note_traceback(delivery, DescribedFailure(error))
         if delivery.run is not None and (ending := await delivery.run.end(error)) is not None:
             return ending
+        if task.cancelled():  # Its traceback shows where a coroutine was waiting.
+            note_traceback(delivery, DescribedFailure(error))
         if timed_out:
             _log.warning("the job %s of %r exceeded its time limit of %g s", job.name, name, self._time_limit_s)
             return f"it exceeded its time limit of {self._time_limit_s:g} s"
