@@ -6,15 +6,10 @@ import asyncio
 
 from agi.core.dht.client.core.base import ClientCore
 from agi.core.dht.client.queues.consumer import Delivery
-from agi.core.dht.client.queues.queue import _calling_job
 from agi.core.dht.errors import AccessDenied
 from agi.core.dht.protocol.formats.record import HEADER
 from agi.core.dht.queues.records import record_of
 from agi.core.dht.queues.submitted import run_of
-
-
-def calling_job() -> Delivery | None:
-    return _calling_job.get()
 
 
 async def is_superseded(delivery: Delivery, core: ClientCore, timeout: float) -> bool:

@@ -11,7 +11,8 @@ from msgspec.structs import replace
 
 from agi.core.dht.client.codecs import Codec
 from agi.core.dht.client.queues.consumer import Delivery
-from agi.core.dht.client.streams.attempts import calling_job, is_superseded
+from agi.core.dht.client.queues.queue import calling_job
+from agi.core.dht.client.streams.attempts import is_superseded
 from agi.core.dht.client.streams.cursor import Cursor, retry_in_outage
 from agi.core.dht.client.streams.events import encode_event, stored_events
 from agi.core.dht.client.streams.store import Batch, StreamStore
