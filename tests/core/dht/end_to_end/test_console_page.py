@@ -224,6 +224,7 @@ async def test_every_view_distinguishes_empty_unknown_stale_and_truncated_data(
         assert "No locks are held." not in await tab.shows(None, "Stale, from ")
         for view, (empty, cut_off, _) in PANELS.items():
             shown = await tab.shows(view, cut_off)
+            assert "agree" not in shown
             assert empty not in shown or view == "replication"  # Each node knows of a membership change.
 
         await cluster.up(1)
