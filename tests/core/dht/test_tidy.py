@@ -165,7 +165,7 @@ def test_private_names_come_only_from_libraries_with_an_upper_bound() -> None:
 
 
 def test_no_import_cycles() -> None:
-    """The layers in pyproject.toml order the sub-packages, but not the modules inside them."""
+    """The layers in .importlinter order the sub-packages, but not the modules inside them."""
     graph = grimp.build_graph("agi.core.dht", cache_dir=None)
     upstream = {module: graph.find_upstream_modules(module) for module in graph.modules}
     cycles = set()
