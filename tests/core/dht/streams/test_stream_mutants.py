@@ -13,7 +13,8 @@ from streams import test_stream_model as model
 from streams import test_stream_writers as writers
 
 from agi.core.dht import DHTError
-from agi.core.dht.client.streams import cursor, store, stream, writer
+from agi.core.dht.client.streams import store, stream, writer
+from agi.core.dht.parts import stream_cursor as cursor
 from agi.core.dht.protocol.formats import chunked_list
 from agi.core.dht.protocol.registers import consensus, exactly_once
 from agi.core.dht.protocol.registers import streams as commands

@@ -8,8 +8,7 @@ from typing import Any, Generic, NamedTuple
 from agi.core.dht.client.codecs import RAW, Codec
 from agi.core.dht.client.type_variables import Value
 from agi.core.dht.errors import InvalidRequest, InvalidValue
-from agi.core.dht.parts.stream_cursor import Page as Page
-from agi.core.dht.parts.stream_cursor import stored_events as stored_events
+from agi.core.dht.parts.stream_cursor import Page, stored_events
 from agi.core.dht.protocol.formats.streams import encode
 from agi.core.dht.protocol.registers.streams import APPEND_EVENTS_MAX
 

@@ -13,24 +13,21 @@ from agi.core.dht.client.api.features import require
 from agi.core.dht.client.batching.state_machine import BatchKind
 from agi.core.dht.client.core.operations import new_op
 from agi.core.dht.errors import (
-    UNREADABLE,
     BatchError,
     DHTError,
     OutcomeUnknown,
     Reason,
-    StorageCorrupt,
     TimedOut,
     reason_of,
 )
+from agi.core.dht.parts.stream_cursor import segments_in
 from agi.core.dht.protocol.features import STREAMS
 from agi.core.dht.protocol.formats.chunked_list import (
     MEMBERS,
     PIECE,
     Segment,
     count_of,
-    decode_index,
     encode_chunk,
-    members_of,
 )
 from agi.core.dht.protocol.formats.record import HEADER
 from agi.core.dht.protocol.formats.streams import (
@@ -220,20 +217,6 @@ class StreamStore:
 
 def fit_inline(events: list[bytes]) -> bool:
     return sum(map(len, events)) <= INLINE_BYTES
-
-
-def segments_in(index: bytes) -> list[Segment]:
-    try:
-        return decode_index(index)
-    except UNREADABLE as error:
-        raise StorageCorrupt(f"an index chunk of a stream cannot be decoded: {error}") from None
-
-
-def events_in(chunk: bytes) -> list[bytes]:
-    try:
-        return members_of(chunk)
-    except UNREADABLE as error:
-        raise StorageCorrupt(f"a chunk of a stream cannot be decoded: {error}") from None
 
 
 def _chunk_groups(events: list[bytes]) -> Iterator[list[bytes]]:

@@ -13,9 +13,7 @@ from agi.core.dht.client.api.base import CallGroup, KeyValueClient
 from agi.core.dht.client.api.transactions import Transaction
 from agi.core.dht.client.codecs import Codec
 from agi.core.dht.client.queues.handles import JobHandle
-from agi.core.dht.client.streams.cursor import Cursor
 from agi.core.dht.client.streams.events import (
-    Page,
     StreamEvent,
     check_codec,
     decode_events,
@@ -28,6 +26,7 @@ from agi.core.dht.client.streams.transactions import append_in, transaction_for
 from agi.core.dht.client.streams.writer import OUTAGE_S, StreamWriter
 from agi.core.dht.client.type_variables import Value
 from agi.core.dht.errors import InvalidKey, InvalidRequest, StorageFull, StreamClosed, TimedOut
+from agi.core.dht.parts.stream_cursor import Cursor, Page
 from agi.core.dht.protocol.formats.streams import HEAD_PREFIX, StreamHead
 from agi.core.dht.protocol.registers.streams import HEAD_FULL, TOO_EARLY, Chores, Close, Delete, Settings
 from agi.core.dht.runtime.loop_affinity import Unsendable

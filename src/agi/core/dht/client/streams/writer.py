@@ -13,11 +13,11 @@ from agi.core.dht.client.codecs import Codec
 from agi.core.dht.client.queues.consumer import Delivery
 from agi.core.dht.client.queues.queue import calling_job
 from agi.core.dht.client.streams.attempts import is_superseded
-from agi.core.dht.client.streams.cursor import Cursor, retry_in_outage
-from agi.core.dht.client.streams.events import encode_event, stored_events
+from agi.core.dht.client.streams.events import encode_event
 from agi.core.dht.client.streams.store import Batch, StreamStore
 from agi.core.dht.client.type_variables import Value
 from agi.core.dht.errors import DHTError, EventsDropped, FenceRejected, InvalidRequest, TimedOut
+from agi.core.dht.parts.stream_cursor import Cursor, retry_in_outage, stored_events
 from agi.core.dht.protocol.formats.streams import RANDOM_BYTES, StoredEvent, encode
 from agi.core.dht.protocol.registers.streams import HEAD_FULL, WRITER_UNKNOWN, Leave, WriterPosition, fenced_error
 from agi.core.dht.runtime.loop_affinity import Unsendable

@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator, Callable, Generator, Iterable
 from typing import Any, Generic, Self
 
 from agi.core.dht.client.codecs import Codec
-from agi.core.dht.client.streams.events import Page, StreamEvent, decode_events, encode_event, encode_events
+from agi.core.dht.client.streams.events import StreamEvent, decode_events, encode_event, encode_events
 from agi.core.dht.client.streams.stream import Stream, append_encoded, followed_pages, stored_pages
 from agi.core.dht.client.streams.writer import OUTAGE_S, StreamWriter, write_encoded
 from agi.core.dht.client.sync.bridge import CoroutineRunner, ReopenedAfterFork, SyncWrapper, iterate_blocking, unwrap
@@ -15,6 +15,7 @@ from agi.core.dht.client.sync.jobs import SyncJobHandle
 from agi.core.dht.client.sync.transactions import SyncTransaction, transaction_of
 from agi.core.dht.client.type_variables import Value
 from agi.core.dht.errors import ClientClosed
+from agi.core.dht.parts.stream_cursor import Page
 
 
 class SyncStreamWriter(SyncWrapper[StreamWriter[Value]], Generic[Value]):
