@@ -219,6 +219,23 @@ async def test_a_dump_merges_into_a_queue_with_its_groups(cluster: Cluster) -> N
     assert [job.group for job in await take_all(target)] == ["b", "c"]
 
 
+@in_virtual_time()
+async def test_the_jobs_of_a_restored_index_chunk_return_to_their_group(cluster: Cluster) -> None:
+    client = await cluster.client()
+    queue = client.queue("jobs")
+    for _ in range(10):
+        await queue.submit(bytes(600), group="acme")
+    lane = queue._lanes.lane("normal")
+    _, index, _ = (await lane.head()).groups["acme"].runs
+    key = lane.keys.chunk_key(index.id)
+    value = await client.get(key)
+    await client.delete(key)
+    assert len(await take_all(queue)) == 2
+    await client.put(key, value)
+    assert await queue.retry_dead() == 1
+    assert (await queue.status()).groups == {"acme": GroupStatus(waiting=8, running=2)}
+
+
 @pytest.mark.parametrize("group", [7, b"acme", "é" * 65, "\ud800"], ids=["int", "bytes", "long", "surrogate"])
 def test_a_bad_group_is_refused(group):
     @in_virtual_time()
