@@ -9,6 +9,7 @@ import subprocess
 import sys
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import msgspec
 import pytest
@@ -468,6 +469,8 @@ def test_jobs_are_shown_and_found_by_their_keys(dht: Any, cluster: Any) -> None:
         for key, job_id in ids.items():
             rows = {dht("queue", film.name, "--job", name).text for name in (key, job_id)}
             assert rows == {f"{job_id}\tfailed\tnormal\t1 attempt\t\tbroken\t{key}\n"}
+        with mock.patch.object(sys.stdout, "isatty", return_value=True):
+            assert dht("queue", film.name, "--job", "frame").text.endswith("\tbroken\tframe\n")
         _, first, *others, last = dht("queue", film.name, "--job", "trailer").text.splitlines()
         assert first == "waits for 'score 0' in 'keyed sound', which is waiting"
         assert (len(others), last) == (19, "waits for more jobs, which are not shown")
