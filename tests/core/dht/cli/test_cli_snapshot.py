@@ -173,7 +173,7 @@ async def test_backup_restores_into_a_directory_and_into_clusters_of_other_sizes
     async with Cluster(1, store=lambda _: RocksStore(tmp_path / "state", token_bytes("xxh3"))) as alone:
         await check(await alone.client(timeout=30))
     async with Cluster(5, loopback=True) as target:
-        await (await target.client()).put_many({"resp:port:n0": b"address", "resp:port-knows-pieces:n0": b"trees"})
+        await (await target.client()).put("resp:port:n0", b"address")
         run = await command("restore", tmp_path / "backup", on=target)
         assert (run.code, "repeat them with `agi-dht access revoke`" in run.err) == (0, True)
         await check(await target.client(timeout=30))
@@ -765,7 +765,7 @@ def test_the_latest_is_not_guessed_among_snapshots_of_0_8_0_with_a_future_date(b
 async def test_restore_needs_few_open_files_and_revives_no_keys_of_old_processes(
     tmp_path, nodes_on_disk, command, count
 ):
-    old = dict.fromkeys((f"{endpoints.PREFIX}n0", "resp:port-knows-pieces:n0", "resp:scan:1"), b"old")
+    old = dict.fromkeys((f"{endpoints.PREFIX}n0", "resp:scan:1"), b"old")
     async with nodes_on_disk(count) as source:
         client = await source.client()
         await client.put_many(DATA | old, consistency="ALL")

@@ -13,14 +13,14 @@ from agi.core.dht.protocol.registers.rate_limits import bucket_of
 
 RESERVED_PREFIXES = ("journal:", "large:", "lock:", "queue:", "resp:", "vectors:")
 """Those of streams and runs are left out, because `is_internal` recognizes all of their records."""
-PROCESS_PREFIXES = ("resp:port:", "resp:port-knows-pieces:", "resp:scan:")
+PROCESS_PREFIXES = ("resp:port:", "resp:scan:")
 """The keys with which Redis ports announce themselves and keep their cursors. A copy of the data must not have them,
 or its ports would redirect clients to the original's."""
 _INTERNAL_NAME = re.compile(
     r"journal:(?::|[^:]+:[0-9a-f]{15}[0-9a-frx]$)"
     r"|large:(?:piece|work):"
     r"|queue:[^:]*:(?:head$|~|(?:job-[a-z]+|piece|worker|worker-bell):)"
-    r"|resp:(?:db[0-9]+|node|piece|port|port-knows-pieces|scan):"
+    r"|resp:(?:db[0-9]+|node|piece|port|scan):"
     r"|run-part:queue:[^:]+:~state:"
 )
 _DECODERS = {"lock:": unpack_lock, "vectors:": definition_of, "stream:": head_of, "rate-limit:": bucket_of}

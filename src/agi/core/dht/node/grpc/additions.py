@@ -77,8 +77,9 @@ class _ClaimedQueueStore(CallQueueStore):
         return await super()._retry(partial(self._try_adding, head, command, op), RESEND_S)
 
     async def _try_adding(self, key: str, command: AddJobs, op: Op, timeout: float) -> QueueAnswer:
+        assert command.slot is not None, "only a slot lets the queue recognize another attempt"
         left_s = RESEND_S - self._claim.age_s
-        if left_s < TRY_S or command.slot is None:  # A receipt that version 0.17.0 has stored names no slot.
+        if left_s < TRY_S:
             left_s = RESEND_S
             if not await self._claim.is_only_attempt() and (answer := await self._earlier_answer(key, command)):
                 return answer
@@ -91,9 +92,11 @@ class _ClaimedQueueStore(CallQueueStore):
         not. Raises _Forgotten otherwise."""
         head = head_of((await self.get([key]))[key])
         first = self._claim.receipt.slot
-        if command.name in head.added or (command.slot is not None and has_seen(head.slots, command.slot)):
+        assert first is not None
+        assert command.slot is not None
+        if command.name in head.added or has_seen(head.slots, command.slot):
             return QueueAnswer(wake=head.woken)  # Q9
-        if len(head.added) < ADDED or (first is not None and has_seen(head.slots, first)):
+        if len(head.added) < ADDED or has_seen(head.slots, first):
             return None
         raise _Forgotten
 

@@ -31,7 +31,7 @@ from agi.core.dht.search.nested import NestedCollections
 from agi.core.dht.types import Consistency, encode_key
 
 NESTED_S = 5.0
-"""How long searches rely on the list of nested collections. Only a restore or an older client can add one."""
+"""How long searches rely on the list of nested collections. Only a restore can add one."""
 
 
 class SearchRequests:
