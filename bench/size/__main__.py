@@ -102,7 +102,7 @@ async def run(given: argparse.Namespace, folder: Path) -> list[Result]:
 
 
 def check_folder(given: argparse.Namespace, folder: Path) -> None:
-    """Exits unless the folder has room, and is either empty or from a run of the same size."""
+    """Exits unless the directory has room, and is either empty or from a run of the same size."""
     sizes = f"--keys {given.keys} --large-gib {given.large_gib:g}"
     marker = folder / "sizes.txt"
     if marker.exists():

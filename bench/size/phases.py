@@ -24,7 +24,7 @@ CHECKED_KEYS = 1000
 
 
 class MeasuredCluster(LocalCluster):
-    """Nodes that report to the file SAMPLES beside the cluster's folder."""
+    """Nodes that report to the file SAMPLES beside the cluster's directory."""
 
     def command(self, i: int) -> list[str]:
         command = super().command(i)

@@ -284,7 +284,7 @@ def parser() -> argparse.ArgumentParser:
     made.add_argument("--writers", type=int, default=WRITERS, help=f"concurrent writers (default {WRITERS})")
     made.add_argument("--seed", type=int, help="chooses the faults (default: a random one, which is shown)")
     made.add_argument(
-        "--report", type=Path, metavar="FOLDER", help="directory for the report, the history and the events of each run"
+        "--report", type=Path, metavar="DIR", help="directory for the report, the history and the events of each run"
     )
     made.add_argument(
         "--no-network", action="store_true", help="run on loopback: no cut links, full disk, power loss or wrong clocks"

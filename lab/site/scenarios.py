@@ -73,8 +73,8 @@ with SyncDHTClient.open() as client:
 
 
 def sbatch(site: Site, check: Checks) -> None:
-    """The README's `sbatch` line works under a real Slurm, and a second job finds the data of the first. On the
-    second day, the results are read on a login node, resumed on two hosts, and archived."""
+    """The README's `sbatch` line works under a real Slurm, and a second job finds the data of the first.
+    Afterwards, the results are read on a login node, resumed on two hosts, and archived."""
     _start_slurm(site)
     home = _new_directory("/nfs")
     login = site.hosts[1]

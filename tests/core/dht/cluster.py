@@ -164,7 +164,7 @@ class Cluster:
         count: the number of nodes, named n0, n1, ...
         formed: whether nodes resume a stored topology. False lets them agree on one.
         loopback: use real sockets instead of links in memory. Rules do not apply then.
-        sockets: with `loopback`, nodes have Unix sockets too, in this folder.
+        sockets: with `loopback`, nodes have Unix sockets too, in this directory.
         hasty: close silent links after 0.3 s.
         settings: the settings of every node, by full name.
         per_node: further settings of single nodes, by index.

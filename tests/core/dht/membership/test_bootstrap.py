@@ -116,7 +116,7 @@ def test_a_disk_wiped_after_voting_is_a_conflict_for_the_operator() -> None:
     assert world.formed() == {}
     assert "voted" in said["a"]
     assert "voted for a different first topology" in said["b"]
-    world.servers["a"].disk = Disk("disk-a2")  # Nothing was stored, so empty folders can start again.
+    world.servers["a"].disk = Disk("disk-a2")  # Nothing was stored, so empty directories can start again.
     world.servers["a"].boot()
     world.servers["b"].disk = Disk("disk-b3")
     world.servers["b"].boot()

@@ -136,7 +136,7 @@ def test_a_quantile_falls_within_its_bucket(place: int, low: float, high: float)
 
 def test_local_mode_advice_is_to_serve_the_directory_first() -> None:
     topology = {"members": [_member("a") | {"address": NOWHERE}], "factor": 3, "in_transition": False}
-    assert [each["command"] for each in remedies(topology, {"a": _answer()})] == ["agi-dht serve --path FOLDER"]
+    assert [each["command"] for each in remedies(topology, {"a": _answer()})] == ["agi-dht serve --path DIR"]
 
 
 def test_the_backlog_is_reported_only_when_something_is_wrong() -> None:

@@ -1,15 +1,15 @@
-"""Writes the content of `VERSION/data.tar.xz`: the folders of three nodes with keys of every kind, and `expected.json`,
-which has all acknowledged data.
+"""Writes the content of `VERSION/data.tar.xz`: the directories of three nodes with keys of every kind, and
+`expected.json`, which has all acknowledged data.
 
 It was run with each released package. The clocks showed the past, so that no machine takes the data
 for the future's:
 
     NO_FAKE_STAT=1 FAKETIME_DONT_FAKE_MONOTONIC=1 faketime -f -700d \\
-        env PYTHONPATH=PACKAGE python tests/core/dht/upgrades/write_data.py FOLDER
-    tar -C FOLDER --exclude=LOG -c n0 n1 n2 expected.json | xz -9e > tests/core/dht/upgrades/VERSION/data.tar.xz
+        env PYTHONPATH=PACKAGE python tests/core/dht/upgrades/write_data.py DIR
+    tar -C DIR --exclude=LOG -c n0 n1 n2 expected.json | xz -9e > tests/core/dht/upgrades/VERSION/data.tar.xz
 
 One node is killed before the last writes, for which the others keep hints. Another one is killed at the end, so it has
-a log to replay. The folder must exist.
+a log to replay. The directory must exist.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Lets other jobs discover a launched cluster through a small file that exists while the launch runs.
 
-`--name lab` puts the file in the user's home directory, which most sites share between hosts. `--path FOLDER` puts it
+`--name lab` puts the file in the user's home directory, which most sites share between hosts. `--path DIR` puts it
 next to the data.
 """
 

@@ -136,7 +136,7 @@ class AuditLog:
             if self._descriptor < 0:
                 self._begin()
         except OSError as error:
-            way = "set audit.path to another folder, or audit.level to off"
+            way = "set audit.path to another directory, or audit.level to off"
             raise FolderUnusable(f"cannot keep the audit log in {self._directory}: {error.strerror}; {way}") from error
 
     def _lock_directory(self) -> None:

@@ -797,7 +797,7 @@ def _rate(recent: Sequence[Mapping[str, Any]], name: str) -> float | None:
 
 
 def remedies(
-    topology: Mapping[str, Any], answers: Answers, directory: str = "FOLDER", identity: str = ""
+    topology: Mapping[str, Any], answers: Answers, directory: str = "DIR", identity: str = ""
 ) -> list[dict[str, str]]:
     """Returns the actions that an operator can take, each with an explanation and a command, most urgent first.
 

@@ -19,7 +19,7 @@ def audit() -> None:
 
 @audit.command()
 @click.argument("files", nargs=-1, required=True, type=FILE)
-@click.option("--certs", type=FILE, metavar="FOLDER", help="Also verify signatures with this directory's ca.crt.")
+@click.option("--certs", type=FILE, metavar="DIR", help="Also verify signatures with this directory's ca.crt.")
 @json_option
 @click.pass_context
 def verify(context: click.Context, files: tuple[Path, ...], certs: Path | None) -> None:

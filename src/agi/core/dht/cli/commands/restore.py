@@ -18,12 +18,12 @@ from agi.core.dht.security.revoked import REPEAT_REVOCATIONS
 
 
 @click.command()
-@click.argument("folder", type=FILE)
+@click.argument("folder", type=FILE, metavar="DIR")
 @json_option
 def restore_folder(folder: Path) -> None:
     """Prepare a copied data directory for a new cluster.
 
-    FOLDER is a copy of a stopped node's data directory. Run this once on each node's copy, then start all the nodes
+    DIR is a copy of a stopped node's data directory. Run this once on each node's copy, then start all the nodes
     with their original ids, at any addresses. They form a new cluster with the data, which never merges with the old
     cluster even if both are running.
 
@@ -58,9 +58,9 @@ def restore_folder(folder: Path) -> None:
     check_directory(folder, Purpose.NODE)
     advice = DUMP_ADVICE.format(word=system.quote(folder))
     if not folder.exists():
-        raise click.BadParameter(f"Directory '{folder}' does not exist.", param_hint="'FOLDER'")
+        raise click.BadParameter(f"Directory '{folder}' does not exist.", param_hint="'DIR'")
     if not folder.is_dir():
-        raise click.BadParameter(f"Directory '{folder}' is a file. {advice}", param_hint="'FOLDER'")
+        raise click.BadParameter(f"Directory '{folder}' is a file. {advice}", param_hint="'DIR'")
     if not has_store(folder):
         raise FolderMismatch(f"{NO_CLUSTER_DATA}. {advice}")
 
