@@ -55,10 +55,10 @@ async def test_a_join_is_shown_with_its_progress_and_as_no_outage() -> None:
         assert all((row["last_round_s"] or 0) >= 0 for row in state["nodes"])
 
 
-async def test_a_node_without_peers_has_never_been_repaired() -> None:
+async def test_a_node_without_peers_is_never_behind_with_repairs() -> None:
     async with Cluster(1) as cluster:
         _, state = await _ask(_console(cluster), "/console/state")
-    assert state["nodes"][0]["last_round_s"] is None
+    assert str(state["nodes"][0]["last_round_s"]) == "0.0"
 
 
 async def test_the_sizes_of_prefixes_are_those_of_du() -> None:
@@ -81,14 +81,22 @@ async def test_the_sizes_of_prefixes_are_those_of_du() -> None:
     }
 
 
-async def test_a_sampled_prefix_has_at_least_one_key(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(prefix_stats, "KEYS_MAX", 100)
-    async with Cluster(1, settings={"dht.ring.virtual_nodes": 64}) as cluster:
+@pytest.mark.parametrize("nodes", [1, 4])
+async def test_a_sample_has_the_true_sizes_of_large_values(monkeypatch: pytest.MonkeyPatch, nodes: int) -> None:
+    monkeypatch.setattr(prefix_stats, "KEYS_MAX", 30)
+    monkeypatch.setattr(prefix_stats, "CHUNKS_S", 60)
+    sizes = {"a:": 9 << 20, "b:": 10 << 20, "c:": 11 << 20}
+    async with Cluster(nodes, settings={"dht.ring.virtual_nodes": 64}) as cluster:
         client = await cluster.client()
-        await client.put_many({f"many:{n}": b"x" for n in range(300)})
-        for name in "abcd":
-            await client.put(f"{name}:model", bytes(9 << 20))
+        await client.put_many({f"many:{n}": b"x" for n in range(400)})
+        for prefix, size in sizes.items():
+            await client.put(f"{prefix}model", bytes(size))
+        await asyncio.sleep(1)
         _, found = await _ask(_console(cluster), "/console/prefixes")
+        monkeypatch.setattr(prefix_stats, "CHUNKS_MAX", 1)
+        _, sampled = await _ask(_console(cluster), "/console/prefixes")
     assert found["estimated"]
-    assert len(found["prefixes"]) > 3
-    assert min(row["keys"] for row in found["prefixes"]) == 1
+    shown = {row["prefix"]: row["bytes"] for row in found["prefixes"] if row["prefix"] in sizes}
+    assert shown == pytest.approx(sizes, abs=2000)
+    assert max(row["bytes"] for row in sampled["prefixes"]) > 1 << 20
+    assert min(row["keys"] for row in found["prefixes"] + sampled["prefixes"]) == 1

@@ -190,9 +190,8 @@ class ClusterState:
             return Headline("The cluster has not formed yet.", "warn")
         factor = self.topology["factor"]
         # A node without a majority of the members is not ready, but still serves the keys that have a quorum.
-        serves = any(node["reachable"] and node["ready"] for node in self.nodes) or self.tolerated < 0 <= max(
-            self._spares
-        )
+        serves_a_part = self.tolerated < 0 <= max(self._spares)
+        serves = serves_a_part or any(node["reachable"] and node["ready"] for node in self.nodes)
         return verdict(
             copies=_copies(self.topology), factor=factor, tolerated=max(0, self.tolerated) if serves else None,
             whole=not self.reasons and all(node["reachable"] for node in self.nodes), cut_off=self.tolerated < 0,
