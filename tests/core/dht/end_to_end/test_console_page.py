@@ -566,7 +566,7 @@ OVERFLOWING = """[document.documentElement, ...document.querySelectorAll('.frame
 async def test_a_run_is_cancelled_resumed_and_answered(tmp_path: Path) -> None:
     async with Cluster(1) as cluster, _tab(cluster, tmp_path) as tab:
         agents = Agents(None, cluster, await cluster.client(timeout=WAIT_S))
-        agents.broken.add("slow")
+        agents.broken |= {"plan", "slow"}
 
         async def agent(job, tools):
             await job.step(f"plan {MARKUP}", agents.do, "plan")
@@ -575,7 +575,11 @@ async def test_a_run_is_cancelled_resumed_and_answered(tmp_path: Path) -> None:
 
         agents.serve(agent)
         run = await agents.runs.submit(["quick", "slow"], key="report")
-        await tab.shows("job/runs?name=report", "A run of", f"plan {MARKUP}", "gather: 2 jobs", "in tools, running")
+        await tab.shows("job/runs?name=report", "dead")
+        agents.broken.remove("plan")
+        agents.log.clear()
+        await tab.click("Retry")
+        await tab.shows(None, "A run of", f"plan {MARKUP}", "gather: 2 jobs", "in tools, running")
         await tab.click("Cancel with children")
         assert await tab.run("asked") == "Cancel job “report” and its unfinished children?"
         await tab.shows(None, "research\ttools\tcancelled")
@@ -591,6 +595,10 @@ async def test_a_run_is_cancelled_resumed_and_answered(tmp_path: Path) -> None:
         await tab.run("document.querySelector('.question input').focus()")
         await tab.type("yes")
         await tab.shows(None, "an answer must be JSON")
+        with mock.patch.object(console.JobPage, "of", side_effect=TimeoutError):
+            await tab.shows(None, "Stale, from ")
+        await tab.until("!document.querySelector('.stale')")
+        assert await tab.run(f"{FOCUSED}.value") == "yes"
         await tab.type(json.dumps(MARKUP))
         await tab.until(f"{FOCUSED}.innerText.startsWith('Answered')")
         assert await run.result(WAIT_S) == MARKUP

@@ -120,6 +120,42 @@ async def test_a_job_beyond_the_search_is_not_claimed_to_be_ready(monkeypatch: p
     assert {(job["state"], job["is_unplaced"]) for job in jobs} == {("delayed", False), ("waiting", True)}
 
 
+async def test_a_slow_search_of_the_backlog_leaves_the_jobs_record(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(console_job, "find_entry", lambda *_: asyncio.sleep(60))
+    async with Cluster(1) as cluster:
+        handle = await (await cluster.client()).queue("q").submit(b"job")
+        job = await (await page_of(cluster)).job("q", handle.id)
+    assert (job["is_unplaced"], job["can_cancel"]) == (True, True)
+
+
+@pytest.mark.parametrize("server", ["node", "command"])
+@pytest.mark.parametrize("state", ["waiting", "delayed", "blocked", "running", "dead"])
+async def test_a_retried_job_runs_once_and_outlasts_its_old_record(server: str, state: str) -> None:
+    async with Cluster(3) as cluster:
+        queue = (await cluster.client()).queue("q", tries=1)
+        page = await page_of(cluster, server)
+        first = [await queue.submit(b"first")] if state == "blocked" else []
+        handle = await queue.submit(b"job", after=first, delay=600 * (state == "delayed"), result_ttl=20)
+        taken = await queue.take(timeout=WAIT_S) if state in ("running", "dead") else None
+        assert not (await page.job("q", handle.id))["can_retry"]
+        await (taken.fail("no such file") if state == "dead" else handle.cancel())
+        assert (await page.job("q", handle.id))["can_retry"]
+        assert await page.post("retry", queue="q", id=handle.id) == {"retried": True}
+        await asyncio.sleep(30)
+
+        ran = []
+
+        async def run(body: bytes) -> None:
+            ran.append(body)
+
+        worker = asyncio.create_task(queue.work(run))
+        await handle.result(60)
+        queue.stop()
+        await worker
+        assert ran == [b"first"] * len(first) + [b"job"]
+        assert (await queue.status()).dead == 0
+
+
 @pytest.mark.parametrize("server", ["node", "command"])
 async def test_groups_are_counted_and_a_retried_job_keeps_its_own(server: str) -> None:
     async with Cluster(3) as cluster:

@@ -84,6 +84,30 @@ async def test_a_run_is_shown_and_answered(server):
 
 
 @servers
+async def test_an_answer_keeps_its_type_and_closes_only_its_own_question(server):
+    answers = {"true": True, '"true"': "true", "1": 1, "1.0": 1.0, "null": None, '"a+b &c"': "a+b &c"}
+    async with Cluster(1) as cluster:
+        agents = Agents(None, cluster, await cluster.client())
+        page = await page_of(cluster, server)
+
+        async def agent(job, count):
+            return [repr(await job.ask(str(turn), "the same")) for turn in range(count)]
+
+        agents.serve(agent)
+        run = await agents.runs.submit(len(answers))
+        earlier = []
+        for text in answers:
+            (question,) = await questions_of(run)
+            for stale in earlier:
+                late = await page.post("answer", queue="runs", id=run.id, question=stale, answer='"late"')
+                assert late == {"answered": False}
+            await page.post("answer", queue="runs", id=run.id, question=question.id, answer=text)
+            earlier.append(question.id)
+        assert await run.result(WAIT_S) == [*map(repr, answers.values())]
+        await agents.stop()
+
+
+@servers
 @pytest.mark.parametrize("broken", ["plan", "b", "publish"])
 async def test_a_failed_run_resumes_and_repeats_nothing_that_had_finished(server, broken):
     async with Cluster(3) as cluster, serving(cluster) as agents:
@@ -96,7 +120,8 @@ async def test_a_failed_run_resumes_and_repeats_nothing_that_had_finished(server
 
         approval = asyncio.create_task(approve())
         await error_of(run)
-        assert (await page.job("runs", run.id))["state"] == "dead"
+        job = await page.job("runs", run.id)
+        assert (job["state"], job["can_retry"]) == ("dead", True)
         agents.broken.clear()
         presses = await asyncio.gather(*(page.post("retry", queue="runs", id=run.id) for _ in range(2)))
         assert sorted(each["retried"] for each in presses) == [False, True]
@@ -171,6 +196,11 @@ async def test_a_role_changes_only_the_queues_that_it_may_write(tmp_path: Path):
         await page.post("answer", 403, **answer)
         await page.post("retry", 403, queue="runs", id=failed.id)
         assert (await asking.status()).questions
+        await page.post("cancel", 403, queue="runs", id=gathering.id)
+
+        page = await restricted_page(cluster, ("queue:tools:",), ("queue:tools:",))
+        for name in ("jobs", "groups", "steps", "children"):
+            await page.get(name, 403, queue="runs", id=failed.id)
 
         page = await restricted_page(cluster, ("queue:runs:",), ("queue:runs:",))
         (child,) = (await page.get("children", queue="runs", id=failed.id))["children"]

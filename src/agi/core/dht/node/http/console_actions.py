@@ -39,7 +39,7 @@ async def _answer(viewer: Viewer, queue: str) -> dict[str, bool]:
 
 
 async def _retry(viewer: Viewer, queue: str) -> dict[str, bool]:
-    """Resumes a failed or cancelled run, with the children that it awaits."""
+    """Retries a failed or cancelled job. A run resumes, with the children that it awaits."""
     job_id = checked_job_id(viewer.asked("id"))
     viewer.authorize_queue_write(queue, f"retry {job_id}")
     authorize = partial(viewer.authorize_queue_write, what=f"retry the children of {job_id}")

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
+from contextlib import suppress
 
 from agi.core.dht import system
 from agi.core.dht.node.http.console_jobs import Row, due_fields, fields_of, gate_fields
@@ -19,6 +21,8 @@ AWAITED_MAX = 50
 """How many of the jobs that a blocked job waits for are shown."""
 LOOKUP_BYTES = 16 << 20
 """How much of a queue's jobs a lookup searches."""
+ENTRY_SEARCH_S = 2.0
+"""How long to search a backlog for a submitted job's entry. Without it, the page still has the job's record."""
 NAME_CHARACTERS = 200
 
 
@@ -64,7 +68,7 @@ class JobPage:
         if record.state == "done" and record.result is not None:
             return row | {"result": result_text(record.result)}
 
-        if (entry := await find_entry(self._lanes.lane(record.priority), record, LOOKUP_BYTES)) is not None:
+        if (entry := await self._entry_of(record)) is not None:
             row |= self._place(entry) | {"is_cancelled": record.state == "cancelled"}
         elif record.stage and (stored := await find_gate(self._store, self._keys, record.entry)) is not None:
             gate = gate_of(stored)
@@ -80,6 +84,12 @@ class JobPage:
             row["resolve"] = "" if record.history else self._command(f"--resolve {job_id} --result RESULT")
         questions = await Runs(self._store, self._keys).questions(record)
         return row | {"questions": [*map(self._question, questions)]}
+
+    async def _entry_of(self, record: JobRecord) -> AddedJob | None:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(ENTRY_SEARCH_S):
+                return await find_entry(self._lanes.lane(record.priority), record, LOOKUP_BYTES)
+        return None
 
     def _place(self, job: AddedJob) -> Row:
         row = {"state": job.state, "worker": job.worker, **_body_fields(job.stored.body)}

@@ -46,7 +46,7 @@ export function useActions(queue, { found, at }, refresh) {
   const current = Object.fromEntries(Object.entries(outcomes).filter(isCurrent));
   useEffect(() => {
     if (Object.keys(current).length < Object.keys(outcomes).length) setOutcomes(current);
-    // A cancelled or resumed job loses its button, and its row moves or goes.
+    // A cancelled or retried job loses its button, and its row moves or goes.
     const { id, before } = acted.current;
     if (!id || stateOf(id) === before) return;
     const row = document.querySelector(`[data-job="${id}"] a`);
@@ -65,16 +65,17 @@ export function useActions(queue, { found, at }, refresh) {
   };
   const cancel = ({ id, key }, withChildren) => confirm(`Cancel job ${key ? `“${key}”` : id}${withChildren ? " and its unfinished children" : ""}?`)
     && act("cancel", id, ({ cancelled }) => (cancelled ? "" : `Job ${key || id} had already finished.`), withChildren ? { children: 1 } : {});
-  const resume = ({ id }) => act("retry", id, ({ retried }) => (retried ? "" : "The run had already been resumed."));
+  const retry = ({ id, key }) => act("retry", id, ({ retried }) => (retried ? "" : `Job ${key || id} had already been retried.`));
   const outcome = (id) => current[id]?.text && html` <span class="bad outcome" role="alert">${current[id].text}</span>`;
-  return { act, cancel, resume, outcome, unlisted: Object.keys(current).filter((id) => id && stateOf(id) === undefined) };
+  return { act, cancel, retry, outcome, unlisted: Object.keys(current).filter((id) => id && stateOf(id) === undefined) };
 }
 
-export function JobTable({ queue, jobs, caption, actions: { cancel, resume, outcome } }) {
+export function JobTable({ queue, jobs, caption, actions: { cancel, retry, outcome } }) {
   const buttons = (job) => [
     job.can_cancel && ["Cancel", () => cancel(job, false)],
     job.can_cancel && job.children > 0 && ["Cancel with children", () => cancel(job, true)],
-    job.is_run && ["dead", "failed", "cancelled"].includes(job.state) && ["Resume", () => resume(job)],
+    // Until its first step has finished, a run looks like any other job.
+    job.can_retry && [job.is_run ? "Resume" : "Retry", () => retry(job)],
   ].filter(Boolean).map(([text, press]) => html`<button type="button" key=${text} onClick=${press}>${text}</button>`);
   return html`<div class="jobs"><${Table} caption=${caption} rows=${jobs} name=${(job) => job.id} columns=${[
     ["job", (job) => html`<span data-job=${job.id}>${jobLink(queue, job)}${job.key && html`<br /><code class="id soft">${job.id}</code>`}</span>`, null, "wrap"],
@@ -142,7 +143,7 @@ export function Jobs({ subject: queue, options }) {
     <${Answer} known=${known} rows=${(found) => found.jobs} none=${after ? "There are no more." : "There are none."} gap=${gap}
       unsure=${known.found?.next ? "None so far." : undefined}
       show=${(found) => html`<${JobTable} queue=${queue} jobs=${found.jobs} actions=${actions}
-          caption="Select a job for its details and commands. Jobs from add cannot be cancelled, and disappear when they are done." />
+          caption="Select a job for its details and commands. Jobs from add cannot be cancelled or retried here, and disappear when they are done." />
         ${found.jobs.some((job) => job.state === "dead") && html`<p class="remedy">To retry all dead jobs: <code>${found.retry_dead}</code></p>`}`} />
     <${Pager} next=${!known.found?.searching && known.found?.next} /></section>
     ${known.found?.has_groups && html`<${Groups} queue=${queue} />`}`;
