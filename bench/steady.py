@@ -5,7 +5,8 @@
 The loads take turns on one cluster with default settings, each with 32 callers in a loop. The run has five windows, in
 each of which every load has one turn. A figure is the CPU time of the nodes and the client per iteration. The program
 fails if a call fails, or if a load's last window costs over 1.5 times its first. `--short-rounds` collects garbage
-every 15 s instead of every ten minutes, so that a short run includes collections. Linux only.
+every 15 s instead of every ten minutes, so that a short run includes collections. It begins with a window that does not
+count, because the last one would otherwise be compared with one that has had none. Linux only.
 """
 
 from __future__ import annotations
@@ -59,9 +60,11 @@ async def measure(
     errors = {name: Counter[str]() for name in names}
     async with LocalCluster(3, settings=settings) as cluster, DHTClient() as client:
         await client.connect(cluster.addresses)
+        turn_s = seconds / WINDOWS / len(names)
+        for name in names if settings else ():
+            await turn_cost_ms(client, LOADS[name], turn_s, errors[name])
         for window in range(1, WINDOWS + 1):
             for name in names:
-                turn_s = seconds / WINDOWS / len(names)
                 costs[name].append(await turn_cost_ms(client, LOADS[name], turn_s, errors[name]))
             print(f"window {window}:", ", ".join(f"{name} {costs[name][-1]:.1f}" for name in names), flush=True)
     return costs, errors
