@@ -239,4 +239,5 @@ async def test_a_node_counts_as_busy_for_the_delay_that_it_has_announced(delay_s
 def test_the_console_asks_for_the_clusters_state_every_two_seconds() -> None:
     script = pkgutil.get_data("agi.core.dht.node.http", "page/console.js").decode()
     (interval,) = re.findall(r'useAnswers\("console/state", (\w+)\)', script)
-    assert re.findall(rf"\b{interval} = (\d+)[,;]", script) == ["2000"]
+    polling = pkgutil.get_data("agi.core.dht.node.http", "page/polling.js").decode()
+    assert re.findall(rf"\b{interval} = (\d+)[,;]", polling) == ["2000"]
