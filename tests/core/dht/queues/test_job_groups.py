@@ -114,6 +114,23 @@ async def test_jobs_at_their_limit_cost_an_idle_worker_no_writes(cluster: Cluste
     assert await asyncio.wait_for(waiting, 0.5)
 
 
+@pytest.mark.parametrize("limit", [2, None])
+def test_a_limit_that_is_raised_while_no_job_waits_lets_the_next_one_wake_a_worker(limit):
+    @in_virtual_time()
+    async def check(cluster: Cluster) -> None:
+        queue = (await cluster.client()).queue("jobs")
+        await queue.set_limits(running_per_group=1)
+        await queue.submit(b"", group="acme")
+        await queue.take()
+        waiting = asyncio.create_task((await cluster.client()).queue("jobs").take())
+        await asyncio.sleep(1)
+        await queue.set_limits(running_per_group=limit)
+        await queue.submit(b"", group="acme")
+        assert await asyncio.wait_for(waiting, 0.5)
+
+    check()
+
+
 WAYS_BACK = ["fail", "delay", "postpone", "wait", "retry_dead", "retry", "cancel", "crash", "close"]
 
 
