@@ -213,6 +213,23 @@ async def test_the_jobs_that_a_job_submits_inherit_its_group(cluster: Cluster) -
 
 
 @in_virtual_time()
+async def test_another_queue_or_client_gets_a_group_only_on_request(cluster: Cluster) -> None:
+    client, stranger = await cluster.client(), await cluster.client()
+    queue, mail = client.queue("jobs"), client.queue("mail")
+    handles = []
+
+    async def run(body):
+        handles.append(await mail.submit(b""))
+        handles.append(await stranger.queue("jobs").submit(b"", delay=60))
+        handles.append(await client.queue("jobs").submit(b"", delay=60))
+
+    await queue.submit(b"", group="acme")
+    await queue.work(run, idle=0)
+    assert [(await handle.status()).group for handle in handles] == [None, None, "acme"]
+    assert not (await mail._lanes.lane("normal").head()).groups
+
+
+@in_virtual_time()
 async def test_a_dump_merges_into_a_queue_with_its_groups(cluster: Cluster) -> None:
     client = await cluster.client()
     source, target = client.queue("source"), client.queue("target")
@@ -279,8 +296,9 @@ def test_a_blocking_job_has_its_group_and_passes_it_on(tmp_path):
                 queue.submit(b"one")
                 queue.submit_many([b"many"])
                 list(queue.map([b"mapped"]))
+                list(queue.map([b"apart"], group="other"))
 
         queue.submit_many([b"parent"], group="acme")
         queue.set_limits(running_per_group=2)
         queue.work(run, concurrency=2, idle=0)
-        assert groups == dict.fromkeys([b"parent", b"one", b"many", b"mapped"], "acme")
+        assert groups == dict.fromkeys([b"parent", b"one", b"many", b"mapped"], "acme") | {b"apart": "other"}
