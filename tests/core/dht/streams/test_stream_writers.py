@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from concurrent.futures import ThreadPoolExecutor
+from unittest import mock
 
 import pytest
 from cluster import LOST, Cluster
 from streams.streams_support import chores_done, cut_off, head_in, listed, lose_replies, values_of
-from waiting import until
+from waiting import HANG_S, until
 
 from agi.core.dht import (
     ClientClosed,
@@ -19,6 +21,7 @@ from agi.core.dht import (
     OutcomeUnknown,
     StorageFull,
     StreamClosed,
+    SyncDHTClient,
     Unavailable,
 )
 from agi.core.dht.client.streams import writer as writers
@@ -251,3 +254,38 @@ async def test_a_full_store_stops_a_writer_and_lets_its_stream_be_deleted(size):
         assert await stream.delete()
         await chores_done(client)
         assert await client.count_keys() == 0
+
+
+@pytest.mark.real_time
+def test_blocking_writes_keep_their_order_and_seldom_wait_for_the_event_loop(tmp_path):
+    with SyncDHTClient.open(tmp_path / "state", timeout=HANG_S) as client:
+        stream = client.stream("log")
+        wanted = [[b"%d %d" % (thread, n) + bytes(5000 * (n % 500 == 7)) for n in range(3000)] for thread in range(3)]
+
+        def write_all(values):
+            for value in values:
+                writer.write(value)
+
+        with stream.writer("w") as writer, mock.patch.object(writer, "_call", wraps=writer._call) as call:
+            with ThreadPoolExecutor(3) as threads:
+                list(threads.map(write_all, wanted))
+            writer.flush()
+            stored = [event.value for event in stream.read() if not event.begins]
+        assert sorted(stored, key=lambda value: value[0]) == [value for values in wanted for value in values]
+        assert call.call_count < 3000
+        with pytest.raises(InvalidRequest, match="block has ended"):
+            writer.write(b"late")
+
+
+@pytest.mark.real_time
+def test_blocking_writes_are_sent_without_a_flush_and_report_a_failure(tmp_path):
+    with SyncDHTClient.open(tmp_path / "state", timeout=HANG_S) as client:
+        stream = client.stream("log")
+        with contextlib.closing(stream.follow()) as events, pytest.raises(ClientClosed), stream.writer("w") as writer:
+            for value in (b"a", b"b", b"c"):
+                writer.write(value)
+            assert [next(events).value for _ in range(4)] == [None, b"a", b"b", b"c"]
+            writer.write(b"d")
+            client.close()
+            with pytest.raises(ClientClosed):
+                writer.write(b"e")

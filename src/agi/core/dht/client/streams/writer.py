@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
+from collections import deque
+from collections.abc import Callable, Coroutine
 from functools import partial
-from typing import Generic, Self
+from typing import Any, Generic, Self
 
 from msgspec.structs import replace
 
@@ -29,6 +32,9 @@ LINGER_S = 0.05
 """A writer starts a batch at most this often, unless its buffer is full. After a pause, an event leaves at once."""
 OUTAGE_S = 60.0
 """How long a writer retries a batch by default."""
+HANDED_MAX = 64
+HANDED_EVENT_BYTES_MAX = 4096
+"""How many events, and how large, a blocking caller may leave for the event loop without waiting for it."""
 
 
 class StreamWriter(Unsendable, Generic[Value]):
@@ -47,6 +53,9 @@ class StreamWriter(Unsendable, Generic[Value]):
         self._is_open = False
         self._buffer: list[bytes] = []
         self._buffered_bytes = 0
+        self._handed: deque[bytes] = deque()
+        """Events that other threads have left for the buffer."""
+        self._pid = os.getpid()
         self._written = 0
         self._stored = 0
         """How many events the caller has written, and how many of them are stored."""
@@ -121,6 +130,7 @@ class StreamWriter(Unsendable, Generic[Value]):
         has expired, StorageFull, and Unavailable or OutcomeUnknown after the writer's timeout. The stream then has
         the writer's events up to some point, and the writer accepts no more.
         """
+        self._collect()
         wanted = self._written
         while self._stored < wanted:
             await self._wait_for_batch()
@@ -130,6 +140,20 @@ class StreamWriter(Unsendable, Generic[Value]):
             raise self._error.with_traceback(None)
         if not self._is_open:
             raise InvalidRequest("a writer must be opened with a `with` statement before it is used")
+
+    def _will_collect(self) -> bool:
+        """Returns whether a batch is planned or being sent, so that `_collect` will run. Safe in any thread."""
+        is_active = self._timer is not None or self._sender is not None
+        return is_active and self._error is None and self._store.core.connected and self._pid == os.getpid()
+
+    def _collect(self) -> None:
+        while self._handed and self._error is None:
+            self._add(self._handed.popleft())
+
+    def _add(self, event: bytes) -> None:
+        self._buffer.append(event)
+        self._buffered_bytes += len(event)
+        self._written += 1
 
     async def _wait_for_batch(self) -> None:
         self._check()
@@ -147,6 +171,7 @@ class StreamWriter(Unsendable, Generic[Value]):
     # --- the background
 
     def _send_soon(self) -> None:
+        self._collect()
         if self._buffer and self._sender is None and self._timer is None:
             self._timer = asyncio.get_running_loop().call_at(self._next_batch_at, self._send_now)
 
@@ -154,6 +179,7 @@ class StreamWriter(Unsendable, Generic[Value]):
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
+        self._collect()
         if self._buffer and self._sender is None:
             self._next_batch_at = asyncio.get_running_loop().time() + LINGER_S
             self._sender = asyncio.create_task(self._send(self._buffer), name="stream writer")
@@ -227,9 +253,27 @@ async def write_encoded(writer: StreamWriter[Value], event: bytes) -> None:
     while writer._buffered_bytes >= BUFFER_BYTES:
         await writer._wait_for_batch()
     writer._check()
-    writer._buffer.append(event)
-    writer._buffered_bytes += len(event)
-    writer._written += 1
+    writer._collect()
+    writer._add(event)
     writer._send_soon()
     if asyncio.get_running_loop().time() >= writer._next_batch_at:
         await asyncio.sleep(0)  # The caller may never wait for anything else, and the batch needs the event loop.
+
+
+def write_from_thread(
+    writer: StreamWriter[Value], event: bytes, call: Callable[[Coroutine[Any, Any, None]], None]
+) -> None:
+    """Like `write_encoded`, which `call` runs in the event loop. That takes 15 times as long as the write, so a small
+    event is only left for the next batch if there will be one."""
+    has_room = len(writer._handed) < HANDED_MAX and writer._buffered_bytes < BUFFER_BYTES
+    if not (has_room and len(event) <= HANDED_EVENT_BYTES_MAX and writer._will_collect()):
+        call(write_encoded(writer, event))
+        return
+    writer._handed.append(event)
+    if not writer._will_collect():  # The last batch has ended in between.
+        call(_send_handed(writer))
+
+
+async def _send_handed(writer: StreamWriter[Value]) -> None:
+    writer._check()
+    writer._send_soon()

@@ -9,7 +9,7 @@ from typing import Any, Generic, Self
 from agi.core.dht.client.codecs import Codec
 from agi.core.dht.client.streams.events import StreamEvent, decode_events, encode_event, encode_events
 from agi.core.dht.client.streams.stream import Stream, append_encoded, followed_pages, stored_pages
-from agi.core.dht.client.streams.writer import OUTAGE_S, StreamWriter, write_encoded
+from agi.core.dht.client.streams.writer import OUTAGE_S, StreamWriter, write_from_thread
 from agi.core.dht.client.sync.bridge import CoroutineRunner, ReopenedAfterFork, SyncWrapper, iterate_blocking, unwrap
 from agi.core.dht.client.sync.jobs import SyncJobHandle
 from agi.core.dht.client.sync.transactions import SyncTransaction, transaction_of
@@ -39,7 +39,7 @@ class SyncStreamWriter(SyncWrapper[StreamWriter[Value]], Generic[Value]):
 
         Raises InvalidValue for this event. Raises the error of an earlier one as `flush` does.
         """
-        self._call(write_encoded(self._inner, encode_event(self._name, self._codec, value)))
+        write_from_thread(self._inner, encode_event(self._name, self._codec, value), self._call)
 
     def flush(self) -> None:
         """Waits until all events that were written so far are stored.
