@@ -12,6 +12,7 @@ from queue_crashes import cut_off, in_virtual_time
 
 from agi.core.dht import GroupStatus, InvalidRequest, QueueLimits, SyncDHTClient
 from agi.core.dht.client.queues.queue import restore_head
+from agi.core.dht.protocol.registers import queue_groups
 from agi.core.dht.queues.commands import CommandSteps
 
 
@@ -268,6 +269,30 @@ async def test_the_jobs_of_a_restored_index_chunk_return_to_their_group(cluster:
     await client.put(key, value)
     assert await queue.retry_dead() == 1
     assert (await queue.status()).groups == {"acme": GroupStatus(waiting=8, running=2)}
+
+
+@in_virtual_time()
+async def test_the_jobs_of_a_restored_index_chunk_return_to_their_shared_list(cluster: Cluster) -> None:
+    client = await cluster.client()
+    queue = client.queue("jobs")
+    with mock.patch.object(queue_groups, "GROUPS_MAX", 0):
+        for _ in range(10):
+            await queue.submit(bytes(600), group="acme")
+    lane = queue._lanes.lane("normal")
+    _, shared = (await lane.head()).groups.values()
+    key = lane.keys.chunk_key(shared.runs[1].id)
+    value = await client.get(key)
+    await client.delete(key)
+    for job in await take_all(queue):
+        await job.done()
+    await queue.set_limits(running_per_group=1)
+    await queue.submit(b"in a list of its own", group="acme")
+    running = await queue.take()
+    await client.put(key, value)
+    assert await queue.retry_dead() == 1
+    assert await take_all(queue) == []
+    await running.done()
+    assert len(await take_all(queue)) == 1
 
 
 @pytest.mark.parametrize("group", [7, b"acme", "é" * 65, "\ud800"], ids=["int", "bytes", "long", "surrogate"])

@@ -52,22 +52,25 @@ def key_of(head: QueueHead, group: str) -> GroupKey | None:
     return key if key in head.groups and head.groups[key].names & bit else None
 
 
-def open_list(head: QueueHead, group: str) -> GroupKey:
-    """Returns the list to which a group's jobs are added, and creates it if necessary (J27)."""
+def open_list(head: QueueHead, group: GroupKey, names: int = 0) -> GroupKey:
+    """Returns the list to which a group's jobs are added, and creates it if necessary (J27). Jobs that come from a
+    shared list have its key and `names`, and the caller must then call `rejoin_shared_lists`."""
     if not group:
         if head.has_groups and not (head.runs or head.again or head.groups[""].running):
             head.groups[""] = _new_list(head)
         return ""
     use_groups(head)
+    if isinstance(group, int):
+        return _open_shared_list(head, group, names)
     if (key := key_of(head, group)) is not None:
         return key
     if sum(isinstance(each, str) for each in head.groups) > GROUPS_MAX:
-        return open_shared_list(head, *_shared_list(group))
+        return _open_shared_list(head, *_shared_list(group))
     head.groups[group] = _new_list(head)
     return group
 
 
-def open_shared_list(head: QueueHead, key: int, names: int) -> int:
+def _open_shared_list(head: QueueHead, key: int, names: int) -> int:
     if key not in head.groups:
         head.groups[key] = _new_list(head)
     head.groups[key].names |= names
@@ -75,7 +78,7 @@ def open_shared_list(head: QueueHead, key: int, names: int) -> int:
 
 
 def rejoin_shared_lists(head: QueueHead) -> None:
-    """Moves each group that may also have jobs in a shared list into that list. Only a load can cause that."""
+    """Moves each group that may also have jobs in a shared list into that list. Only restored jobs cause that."""
     for group in [key for key in head.groups if key and isinstance(key, str)]:
         key, bit = _shared_list(group)
         if (shared := head.groups.get(key)) is not None and shared.names & bit:
