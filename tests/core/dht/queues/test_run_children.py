@@ -11,10 +11,11 @@ import pytest
 from queues.job_graphs_support import leftovers
 from queues.runs_support import WAIT_S, eventually, simulated
 
-from agi.core.dht import DHTError, NotFound
+from agi.core.dht import DHTError, JobFailed, NotFound, StepFailed
 from agi.core.dht.client.queues.holds import Holds
 from agi.core.dht.client.queues.postponing import AWAITED_CHILDREN_MAX
 from agi.core.dht.queues.records import JobRecord
+from agi.core.dht.queues.submitted import INLINE_RESULT_BYTES
 from agi.core.dht.testing.simulation import free_clients
 
 RESULT_TTL_S = 3
@@ -103,6 +104,56 @@ async def test_a_cancelled_dependent_spares_a_runs_child(agents):
     await asyncio.sleep(SOON_S)
     agents.broken.clear()
     assert await run.result(WAIT_S) == ["SLOW"]
+
+
+@pytest.mark.parametrize("ending", ["raise", "fail"])
+@simulated
+async def test_a_child_that_fails_after_its_handler_has_acted_wakes_its_run(agents, ending):
+    async def agent(job, is_child):
+        if not is_child:
+            return await job.gather("g", [True], queue=agents.runs)
+        try:
+            return await job.step("ship", agents.do, "ship")
+        except StepFailed as error:
+            await job.step("refund", agents.do, "refund")
+            if ending == "raise":
+                raise
+            return await job.fail(error, retry=False)
+
+    agents.broken.add("ship")
+    agents.serve(agent)
+    with pytest.raises(JobFailed, match="the step 'ship' has failed"):
+        await (await agents.runs.submit(False)).result(SOON_S)
+
+
+@pytest.mark.parametrize("ending", ["cancelled", "resolved", "deleted", "dropped"])
+@simulated
+async def test_a_run_releases_its_children_however_it_ends(agents, ending):
+    agents.broken.add("bad")
+    run, children = await waiting_run(agents, ["slow", "bad", "large" * INLINE_RESULT_BYTES])
+    if ending == "cancelled":
+        await run.cancel()
+    elif ending == "resolved":
+        await run.resolve(0)
+    elif ending == "deleted":
+        await agents.runs.delete()
+    agents.broken.clear()
+    await asyncio.sleep(SOON_S)
+    assert await agents.runs.drop_dead() == (ending == "dropped")
+    await agents.tools.drop_dead()
+    await check_that_all_expire(agents, children)
+
+
+@simulated
+async def test_a_child_that_waits_for_its_run_fails(agents):
+    async def agent(job, parent):
+        if parent:
+            return await job.postpone(after=[agents.runs.handle(parent)])
+        return await job.gather("g", [job.id], queue=agents.runs)
+
+    agents.serve(agent)
+    with pytest.raises(JobFailed, match="cycle"):
+        await (await agents.runs.submit("")).result(SOON_S)
 
 
 async def needed_by_none(self, stored):

@@ -122,6 +122,7 @@ class Runs:
                 await self._store.put(self.chunk_values(known, chunks))
             record = await self._records.update(record, partial(extended, record.history, new))
             if record is not None and record.history == new:
+                self._records.report_outcome(record)
                 return True, record
         return False, record
 
