@@ -743,6 +743,21 @@ def test_cat_ranges_returns_the_slices_of_each_file_and_its_errors(fs):
         fs.cat_ranges("small", 0, 1)
 
 
+@pytest.mark.parametrize(
+    ("path", "start", "kind"),
+    [("../a", 0, ValueError), ("a", 0.5, TypeError), ("\ud800", 0, Exception), ("a" * 5000, 0, OSError)],
+    ids=["parent", "fraction", "surrogate", "long"],
+)
+def test_a_malformed_range_fails_alone(path, start, kind, fs):
+    fs.pipe("a", b"123")
+    arguments = ["a", path, "a"], [0, start, 2], None
+    first, error, last = fs.cat_ranges(*arguments)
+    assert (first, last) == (b"123", b"3")
+    assert isinstance(error, kind)
+    with pytest.raises(type(error)):
+        fs.cat_ranges(*arguments, on_error="raise")
+
+
 @pytest.mark.parametrize("sizes", [(4, 70_000, 2000, 260_000), (4 * MIB + 5000,), (8 * MIB + 9, 4)])
 def test_cat_ranges_fetches_little_more_than_the_tensors_of_a_checkpoint(sizes, fs):
     fs.pipe("shard", LARGE)

@@ -469,20 +469,30 @@ class DHTFileSystem(AsyncFileSystem):
         Nearby ranges are fetched together, whatever `max_gap` says. The inherited method would fetch a chunk for each.
         """
         _check_keywords("cat_ranges", hints)
-        files = _slices_by_path(paths, starts, ends)
+        ranges = _ranges_of(paths, starts, ends)
         batch_size = _concurrency(batch_size or self.batch_size)
         slots = asyncio.Semaphore(batch_size)
+        files: dict[str, dict[int, slice]] = {}
         results: dict[int, bytes | Exception] = {}
 
-        async def read(path: str, slices: dict[int, slice]) -> None:
+        @contextlib.contextmanager
+        def failing(indexes: Iterable[int]) -> Iterator[None]:
             try:
-                parts = await self._store.run(path, self._store.contents(path, [*slices.values()], slots))
-                results.update(zip(slices, parts, strict=True))
-            except OSError as error:
+                yield
+            except Exception as error:
                 if on_error != "return":
                     raise
-                results.update(dict.fromkeys(slices, error))
+                results.update(dict.fromkeys(indexes, error))
 
+        async def read(path: str, slices: dict[int, slice]) -> None:
+            with failing(slices):
+                parts = await self._store.run(path, self._store.contents(path, [*slices.values()], slots))
+                results.update(zip(slices, parts, strict=True))
+
+        for index, (path, bounds) in enumerate(ranges):
+            with failing([index]):
+                bounds.indices(0)  # A malformed bound must not fail the file's other ranges.
+                files.setdefault(self._strip_protocol(path), {})[index] = bounds
         await _run_all((read(*file) for file in files.items()), batch_size)
         return [results[index] for index in range(len(paths))]
 
@@ -744,18 +754,14 @@ def _concurrency(batch_size: int | None) -> int:
     return batch_size if batch_size and batch_size > 0 else CONCURRENT_FILES
 
 
-def _slices_by_path(paths: list[str], starts: _Bounds, ends: _Bounds) -> dict[str, dict[int, slice]]:
-    """Returns the ranges of a `cat_ranges` call by their normalized paths, and then by their positions in the call."""
+def _ranges_of(paths: list[str], starts: _Bounds, ends: _Bounds) -> list[tuple[str, slice]]:
+    """Pairs each path of a `cat_ranges` call with its bounds."""
     if not isinstance(paths, list):
         raise TypeError(f"paths must be a list; got {type(paths).__name__}")
     bounds = [list(each) if isinstance(each, Iterable) else [each] * len(paths) for each in (starts, ends)]
     if (counts := [*map(len, bounds)]) != [len(paths)] * 2:
         raise ValueError(f"starts and ends must each have {len(paths)} items, like paths; got {counts}")
-    normalized = {path: DHTFileSystem._strip_protocol(path) for path in set(paths)}
-    files: dict[str, dict[int, slice]] = {}
-    for index, (path, start, end) in enumerate(zip(paths, *bounds, strict=True)):
-        files.setdefault(normalized[path], {})[index] = slice(start, end)
-    return files
+    return [(path, slice(start, end)) for path, start, end in zip(paths, *bounds, strict=True)]
 
 
 def _check_keywords(call: str, given: dict[str, Any], *harmless: str) -> None:
