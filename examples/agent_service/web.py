@@ -10,8 +10,9 @@ PORT changes its port, and with NO_WORKER=1 it leaves the jobs to the workers of
 import asyncio
 import os
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from pathlib import Path
+from socket import socket
 from typing import Annotated
 from uuid import UUID
 
@@ -110,5 +111,14 @@ async def cancel(run: Run) -> bool:
     return await run.cancel(dependencies=True)  # with its tool calls
 
 
+class Server(uvicorn.Server):
+    async def shutdown(self, sockets: list[socket] | None = None) -> None:
+        """Disconnects the pages first, because uvicorn would wait for their event streams to end."""
+        for connection in self.server_state.connections:
+            connection.transport.close()
+        await super().shutdown(sockets)
+
+
 if __name__ == "__main__":
-    uvicorn.run(app, port=int(os.environ.get("PORT", "8000")), log_level="warning", timeout_graceful_shutdown=1)
+    with suppress(KeyboardInterrupt):
+        Server(uvicorn.Config(app, port=int(os.environ.get("PORT", "8000")), log_level="warning")).run()

@@ -10,6 +10,7 @@ import re
 import signal
 import socket
 import sys
+import uuid
 from pathlib import Path
 
 import pytest
@@ -178,11 +179,7 @@ async def test_the_page_shows_each_token_once_through_kills(tmp_path):
 
 async def test_one_command_serves_separate_tenants_and_ends_every_page(tmp_path):
     async with contextlib.AsyncExitStack() as stack:
-        # Binding the port reserves it, and the server can still listen there.
-        reserved = stack.enter_context(socket.socket())
-        reserved.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        reserved.bind(("127.0.0.1", 0))
-        port = reserved.getsockname()[1]
+        port = stack.enter_context(reserved_port())
         client = await stack.enter_async_context(DHTClient.open(tmp_path / "state", timeout=HANG_S))
         start = await stack.enter_async_context(processes(tmp_path, PORT=str(port)))
         web = await start(EXAMPLE / "web.py")
@@ -219,6 +216,39 @@ async def test_one_command_serves_separate_tenants_and_ends_every_page(tmp_path)
 
         web.send_signal(signal.SIGTERM)
         assert await asyncio.wait_for(web.wait(), HANG_S) == -signal.SIGTERM
+
+
+async def test_ctrl_c_with_an_open_page_prints_nothing(tmp_path):
+    async def request(method, path, body=""):
+        reader, writer = await asyncio.open_connection("127.0.0.1", port)
+        stack.callback(writer.close)
+        headers = f"Host: a\r\nCookie: key=key-a\r\nContent-Type: application/json\r\nContent-Length: {len(body)}"
+        writer.write(f"{method} {path} HTTP/1.1\r\n{headers}\r\n\r\n{body}".encode())
+        assert b" 200 " in await reader.readline()
+        return reader
+
+    async with contextlib.AsyncExitStack() as stack:
+        port = stack.enter_context(reserved_port())
+        await stack.enter_async_context(DHTClient.open(tmp_path / "state", timeout=HANG_S))
+        start = await stack.enter_async_context(processes(tmp_path, PORT=str(port)))
+        web = await start(EXAMPLE / "web.py")
+        await until(lambda: is_listening(port), every_s=0.1)
+        run = f"/runs/{uuid.UUID(int=1)}"
+        await request("PUT", run, '"tides"')
+        events = await request("GET", f"{run}/events")
+        await asyncio.wait_for(events.readuntil(b"data: "), HANG_S)
+        web.send_signal(signal.SIGINT)
+        assert await asyncio.wait_for(web.wait(), HANG_S) == 0
+    assert (tmp_path / "log").read_text(encoding="utf-8") == ""
+
+
+@contextlib.contextmanager
+def reserved_port():
+    """Binding a port reserves it, and the server can still listen there."""
+    with socket.socket() as reserved:
+        reserved.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        reserved.bind(("127.0.0.1", 0))
+        yield reserved.getsockname()[1]
 
 
 async def log_in(tab, key):
