@@ -51,7 +51,7 @@ def client(state: Path) -> Iterator[SyncDHTClient]:
 def test_readme_programs_run(tmp_path: Path) -> None:
     programs = re.findall(r"^```python\n(.*?)^```", README, re.MULTILINE | re.DOTALL)
     printed = python("-c", "\n".join(programs), cwd=tmp_path).splitlines()
-    assert printed == [b"b'hello'", b"b'resize 7.png'", b"The Tides"]
+    assert printed == [b"b'hello'", b"b'resize 7.png'", b"b'Tides and Moons'"]
 
 
 @pytest.mark.skipif(system.NAME == "Linux", reason="the demo has tests of its own there")
