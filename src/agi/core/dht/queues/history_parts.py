@@ -38,7 +38,7 @@ def _named(key: str, value: bytes) -> list[str]:
 
 
 def _describe(value: bytes) -> str:
-    with suppress(InvalidRequest):  # The records of groups have the same mark.
+    with suppress(InvalidRequest):  # The records of grouped jobs and of children have the same mark.
         if value.startswith(RUN_MARK) and record_of(value).history is not None:
             return "an unfinished run"
     return ""
