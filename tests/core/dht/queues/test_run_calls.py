@@ -7,6 +7,7 @@ import dataclasses
 import itertools
 from collections import Counter
 
+import pydantic
 import pytest
 from queues.runs_support import WAIT_S, error_of, eventually, questions_of, returning, simulated
 
@@ -462,6 +463,10 @@ class Plan:
     tools: tuple[str, ...]
 
 
+class Reply(pydantic.BaseModel):
+    text: str
+
+
 @simulated
 async def test_every_start_gets_the_same_values(agents):
     starts = []
@@ -470,6 +475,7 @@ async def test_every_start_gets_the_same_values(agents):
         values = [
             await job.step("list", returning, [1, 2]),
             await job.step("typed", returning, Plan(("a",)), codec=Json(Plan)),
+            await job.step("model", returning, Reply(text="b"), codec=Json(Reply)),
             len(await job.step("large", returning, bytes(9 << 20))),
             [int(await job.step(f"s{n}", returning, f"{n}".ljust(600))) for n in range(70)],
             await job.gather("none", []),
@@ -481,7 +487,7 @@ async def test_every_start_gets_the_same_values(agents):
 
     agents.serve(agent)
     assert await (await agents.runs.submit(0)).result(WAIT_S) == 100_000
-    assert starts == [[[1, 2], Plan(("a",)), 9 << 20, [*range(70)], []]] * 3
+    assert starts == [[[1, 2], Plan(("a",)), Reply(text="b"), 9 << 20, [*range(70)], []]] * 3
 
 
 @simulated
