@@ -13,7 +13,7 @@ from pathlib import Path
 
 import coverage
 
-PACKAGES = ("protocol", "coordinator", "replica", "repair", "watch", "queues", "transactions")
+PACKAGES = ("protocol", "coordinator", "replica", "repair", "watch", "queues", "jobs", "runs", "transactions")
 SOURCE = Path(__file__).parents[1] / "src/agi/core/dht"
 
 

@@ -14,8 +14,10 @@ from agi.core.dht.client.api.admin import snapshots
 from agi.core.dht.client.api.locks import semaphores
 from agi.core.dht.client.batching import batch, flow_control
 from agi.core.dht.client.core import read_modify_write
-from agi.core.dht.client.queues import periodic, queue, results, submissions, worker
-from agi.core.dht.client.queues import runner as run_calls
+from agi.core.dht.client.jobs import periodic, results, submissions
+from agi.core.dht.client.queue_api import queue
+from agi.core.dht.client.queues import worker
+from agi.core.dht.client.runs import runner as run_calls
 from agi.core.dht.client.streams import events as stream_events
 from agi.core.dht.client.streams import heads as stream_heads
 from agi.core.dht.client.streams import stream
@@ -24,6 +26,7 @@ from agi.core.dht.cognitive import codec, common, memories, skills, turns
 from agi.core.dht.config import KNOBS, Config
 from agi.core.dht.coordinator import consensus, requests, scan, search, writes
 from agi.core.dht.coordinator import locks as lock_lines
+from agi.core.dht.jobs import cancelled, gates, records
 from agi.core.dht.launch import member
 from agi.core.dht.membership import joins, migration
 from agi.core.dht.node import held_requests, node, queue_stats
@@ -42,7 +45,7 @@ from agi.core.dht.protocol.registers import consensus as registers
 from agi.core.dht.protocol.registers import locks, queue_groups, queues, slot_table, transaction_terms
 from agi.core.dht.protocol.registers import streams as stream_commands
 from agi.core.dht.protocol.replication import group_commit, merkle
-from agi.core.dht.queues import additions, arguments, cancelled, entries, gates, histories, records, runs, slots
+from agi.core.dht.queues import additions, arguments, entries, slots
 from agi.core.dht.queues import keys as queue_keys
 from agi.core.dht.redis import connection
 from agi.core.dht.redis.commands import keyspace
@@ -54,6 +57,7 @@ from agi.core.dht.redis.resp import parser
 from agi.core.dht.repair import handoff, merkle_responder
 from agi.core.dht.replica import sparse_ranges, tallies
 from agi.core.dht.ring import consistent
+from agi.core.dht.runs import histories, runs
 from agi.core.dht.runtime import malloc, memory_limit
 from agi.core.dht.search import analysis, filters, manager
 from agi.core.dht.storage import reserve

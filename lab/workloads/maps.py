@@ -21,9 +21,9 @@ from typing import Any
 from unittest import mock
 
 from agi.core.dht.client import DHTClient, Queue
-from agi.core.dht.client.queues import map_outcomes
+from agi.core.dht.client.queue_api import map_outcomes
 from agi.core.dht.errors import JobCancelled, JobFailed, NotFound, TimedOut
-from agi.core.dht.queues.records import record_of
+from agi.core.dht.jobs.records import record_of
 from agi.core.dht.testing.checks import Finding
 from agi.core.dht.testing.scenario import Profile, Scenario, Turn
 from agi.core.dht.testing.simulation import Simulation

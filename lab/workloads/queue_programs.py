@@ -21,10 +21,10 @@ from pathlib import Path
 from typing import Any
 
 from agi.core.dht.client import JobHandle, Queue, SyncJob
-from agi.core.dht.client.queues.results import JobCodecs
+from agi.core.dht.client.jobs.results import JobCodecs
 from agi.core.dht.client.sync.job_threads import JobThreads
 from agi.core.dht.errors import JobCancelled, JobFailed
-from agi.core.dht.queues.records import record_of
+from agi.core.dht.jobs.records import record_of
 from agi.core.dht.runtime.tasks import all_of
 from agi.core.dht.testing.checks import Finding
 from agi.core.dht.testing.cluster import SimCluster

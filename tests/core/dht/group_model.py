@@ -6,10 +6,10 @@ from collections import Counter, defaultdict
 
 from queue_model import PiecesAndHead
 
+from agi.core.dht.jobs.backup import merged
 from agi.core.dht.protocol.formats.chunked_list import PIECE, Segment, encode_chunk
 from agi.core.dht.protocol.registers import queue_groups
 from agi.core.dht.protocol.registers.queues import AddJobs, NewJobs, NextJobs, WorkersLeft, head_of
-from agi.core.dht.queues.backup import merged
 
 
 class GroupedHead(PiecesAndHead):

@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import random
 
+from agi.core.dht.jobs.backup import merged
 from agi.core.dht.protocol.formats.chunked_list import (
     MEMBERS,
     PIECE,
@@ -30,7 +31,6 @@ from agi.core.dht.protocol.registers.queues import (
     pack,
 )
 from agi.core.dht.protocol.registers.slot_table import Slot
-from agi.core.dht.queues.backup import merged
 
 
 class PiecesAndHead:

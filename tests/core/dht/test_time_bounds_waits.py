@@ -342,7 +342,9 @@ async def test_a_completion_mark_lasts_a_day_or_thirty_after_a_crash(crashes: bo
         await client.queue("jobs").add(b"job")
         job = await client.queue("jobs").take()
         mark = job._delivery.steps.keys.done(job._delivery.job.stored)
-        with mock.patch("agi.core.dht.client.queues.job.post_commit_actions") if crashes else contextlib.nullcontext():
+        with (
+            mock.patch("agi.core.dht.client.queue_api.job.post_commit_actions") if crashes else contextlib.nullcontext()
+        ):
             await client.transact(lambda tx: job.done(tx=tx))
         await asyncio.sleep(5)
         cluster.pass_time(days * DAY_MS - 60_000)

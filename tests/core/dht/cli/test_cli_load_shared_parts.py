@@ -19,10 +19,10 @@ from agi.core.dht.cli.transfer.shared_parts import copy_shared_parts
 from agi.core.dht.cognitive.sessions import Sessions
 from agi.core.dht.errors import Unavailable
 from agi.core.dht.integrations import journal
+from agi.core.dht.jobs.backup import CHUNKS
 from agi.core.dht.parts.redis_lists import LONG_LIST, MARK, SequenceHead
 from agi.core.dht.protocol.formats.chunked_list import PIECE, Segment, encode_chunk
 from agi.core.dht.protocol.registers.queues import QueueHead, RequeuedJob, head_of, place_of
-from agi.core.dht.queues.backup import CHUNKS
 
 STREAM = [f"XADD k {number}-1 f {'v' * 200}" for number in range(1, 200)]
 

@@ -16,9 +16,9 @@ import pytest
 
 from agi.core.dht import SyncDHTClient
 from agi.core.dht.cli.transfer import submitted_jobs
+from agi.core.dht.jobs.backup import NewJobs, QueueDump
 from agi.core.dht.protocol.formats import chunked_list
 from agi.core.dht.protocol.registers.queues import head_of
-from agi.core.dht.queues.backup import NewJobs, QueueDump
 from agi.core.dht.queues.keys import QueueKeys
 from agi.core.dht.queues.settings import settings_of
 

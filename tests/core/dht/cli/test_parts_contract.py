@@ -18,10 +18,11 @@ from redis_callers import Caller, empty_cache, pairs, quiet
 from agi.core.dht import DHTClient, Parts
 from agi.core.dht.cognitive import MemoryIndex, Sessions
 from agi.core.dht.integrations import journal
+from agi.core.dht.jobs import backup
+from agi.core.dht.jobs.records import job_id_of, new_entry_id
 from agi.core.dht.node.garbage.orphan_gc import OrphanCollector
 from agi.core.dht.parts import OWN, declared, journals, large, memories, redis_lists, redis_trees, sessions, streams
-from agi.core.dht.queues import backup, history_parts
-from agi.core.dht.queues.records import job_id_of, new_entry_id
+from agi.core.dht.runs import history_parts
 from lab.chunked import put_chunked
 
 Step = Callable[[DHTClient, str], Awaitable[Any]]

@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 
 from agi.core.dht import RAW, TEXT, Arrays, InvalidRequest, InvalidValue, Json, MessagePack
-from agi.core.dht.client.queues.results import NO_CODECS, decode_result
+from agi.core.dht.client.jobs.results import NO_CODECS, decode_result
 from agi.core.dht.protocol.formats.metadata import pack_fields, unpack_fields
 
 TIME_UNITS = "Y", "M", "D", "h", "s", "ms", "us", "ns", "as"

@@ -14,7 +14,7 @@ from node.console_support import page_of, restricted_page
 from queues.runs_support import WAIT_S, Agents, error_of, eventually, questions_of
 
 from agi.core.dht.node.http import console_runs
-from agi.core.dht.queues.runs import Runs
+from agi.core.dht.runs.runs import Runs
 
 servers = pytest.mark.parametrize("server", ["node", "command"])
 

@@ -9,7 +9,7 @@ from functools import partial
 import msgspec
 from cluster import LOST, Cluster
 
-from agi.core.dht.queues.records import record_of
+from agi.core.dht.jobs.records import record_of
 
 DAY_MS = 86_400_000
 LARGE = bytes(70_000)

@@ -15,7 +15,7 @@ from job_graphs_support import DAY_MS, LARGE, leftovers
 
 from agi.core.dht import JobCancelled, JobChanged, JobFailed, NotFound
 from agi.core.dht.errors import JobLost
-from agi.core.dht.queues.finders import Finders
+from agi.core.dht.jobs.finders import Finders
 
 SETTLE_S = 0.1
 UNUSABLE = JobChanged, JobFailed, JobCancelled, NotFound

@@ -13,11 +13,12 @@ from queue_crashes import in_virtual_time
 from random_campaigns import RERUN, run_campaign
 
 from agi.core.dht import JobChanged, JobFailed
-from agi.core.dht.client.queues import attempts, dependencies, input_checks
-from agi.core.dht.queues import admin, finders
-from agi.core.dht.queues.gates import Gate
-from agi.core.dht.queues.origins import Finding
-from agi.core.dht.queues.records import JobRecord
+from agi.core.dht.client.jobs import attempts, dependencies, input_checks
+from agi.core.dht.jobs import finders
+from agi.core.dht.jobs.gates import Gate
+from agi.core.dht.jobs.origins import Finding
+from agi.core.dht.jobs.records import JobRecord
+from agi.core.dht.queues import admin
 
 LASTING = {"result_ttl": 100 * 86400}
 run_seed = in_virtual_time()(run_campaign)

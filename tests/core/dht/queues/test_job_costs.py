@@ -16,8 +16,8 @@ from still_time import StillLoop
 
 from agi.core.dht import StorageFull
 from agi.core.dht.client.api.queue_store import ClientQueueStore
-from agi.core.dht.client.queues import dependencies
-from agi.core.dht.queues import blocked, gates
+from agi.core.dht.client.jobs import dependencies
+from agi.core.dht.jobs import blocked, gates
 from agi.core.dht.queues.keys import QueueKeys
 from agi.core.dht.queues.store import QueueStore
 from agi.core.dht.ring import token_bytes

@@ -33,11 +33,12 @@ from agi.core.dht import (
     TimedOut,
 )
 from agi.core.dht.client.api.queue_store import ClientQueueStore
-from agi.core.dht.client.queues import follower, handles
-from agi.core.dht.client.queues.periodic import new_schedule
+from agi.core.dht.client.jobs import follower
+from agi.core.dht.client.jobs.periodic import new_schedule
+from agi.core.dht.client.queue_api import handles
+from agi.core.dht.jobs.lanes import Lanes
 from agi.core.dht.protocol.registers import queue_transitions
 from agi.core.dht.protocol.registers import queues as head
-from agi.core.dht.queues.lanes import Lanes
 from agi.core.dht.queues.operations import EXCUSED_FAILURES_MAX
 from agi.core.dht.queues.schedules import tick_after
 from agi.core.dht.queues.settings import QueueLimits
@@ -400,7 +401,7 @@ async def test_a_schedule_that_fails_delays_no_other(cluster: Cluster) -> None:
     async def function(_):
         runs.append(now())
 
-    with mock.patch("agi.core.dht.client.queues.periodic.tick_after", only_intervals):
+    with mock.patch("agi.core.dht.client.jobs.periodic.tick_after", only_intervals):
         async with working(queue, function):
             await asyncio.sleep(10.25)
     assert len(runs) == 20

@@ -16,7 +16,7 @@ from queues.job_interface_support import echo, now, working
 from waiting import HANG_S
 
 from agi.core.dht import InvalidValue, Json, SyncDHTClient, TimedOut
-from agi.core.dht.client.queues import handles
+from agi.core.dht.client.queue_api import handles
 
 
 @in_virtual_time()

@@ -14,7 +14,7 @@ from queue_crashes import in_virtual_time
 
 import agi.core.dht
 from agi.core.dht import DHTError
-from agi.core.dht.queues.records import job_id_for_key
+from agi.core.dht.jobs.records import job_id_for_key
 
 KEY = "frame 7"
 

@@ -7,8 +7,8 @@ import itertools
 import msgspec
 import pytest
 
+from agi.core.dht.jobs.records import NEW, NEXT_PHASES, JobRecord, Phase, Result, Run, checked_step, record_of
 from agi.core.dht.protocol.invariants import InvariantViolation
-from agi.core.dht.queues.records import NEW, NEXT_PHASES, JobRecord, Phase, Result, Run, checked_step, record_of
 
 RUN = Run("worker", 1)
 ENTRY = bytes(16)

@@ -10,10 +10,10 @@ from cluster import LOST, Cluster
 from queue_crashes import in_virtual_time
 
 from agi.core.dht import OutcomeUnknown, TimedOut
+from agi.core.dht.jobs.backup import QueueDump
+from agi.core.dht.jobs.records import record_of
 from agi.core.dht.protocol.registers.queues import NextJobs, WorkersLeft
-from agi.core.dht.queues.backup import QueueDump
 from agi.core.dht.queues.leases import SPARED_CRASHES
-from agi.core.dht.queues.records import record_of
 
 
 @pytest.mark.parametrize("suspects", [1, 2])

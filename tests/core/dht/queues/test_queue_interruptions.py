@@ -12,7 +12,7 @@ from cluster import WAIT_S, Cluster, ThreadedCluster
 from queue_scenarios import fail_next, run_all
 
 from agi.core.dht import DHTClient, InvalidRequest, Queue
-from agi.core.dht.queues import backup
+from agi.core.dht.jobs import backup
 
 
 @pytest.fixture

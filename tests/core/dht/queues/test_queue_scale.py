@@ -19,18 +19,18 @@ from queues.queue_lifecycle_support import poll
 
 from agi.core.dht import OutcomeUnknown, Unavailable
 from agi.core.dht.client.api.queue_store import ClientQueueStore
+from agi.core.dht.client.queue_api.queue import manager_of
 from agi.core.dht.client.queues import lease_keeper_process as keeping
 from agi.core.dht.client.queues.consumer import Consumer
 from agi.core.dht.client.queues.lease_keeper import KeptLease
-from agi.core.dht.client.queues.queue import manager_of
+from agi.core.dht.jobs.lanes import Lanes
+from agi.core.dht.jobs.records import JobRecord
 from agi.core.dht.node import queue_counts
 from agi.core.dht.node.queue_store import NodeQueueStore
 from agi.core.dht.protocol.registers import queue_transitions
 from agi.core.dht.protocol.registers import queues as head
 from agi.core.dht.queues.keys import QueueKeys
-from agi.core.dht.queues.lanes import Lanes
 from agi.core.dht.queues.leases import NEIGHBOURS, LeaseObserver, new_lease
-from agi.core.dht.queues.records import JobRecord
 
 
 def failing_scans():

@@ -12,8 +12,8 @@ import pytest
 from queues.runs_support import WAIT_S, error_of, eventually, questions_of, returning, simulated
 
 from agi.core.dht import InvalidRequest, InvalidValue, JobFailed, Json, NotFound, RunStep, StepFailed
-from agi.core.dht.client.queues import runner
-from agi.core.dht.queues import histories
+from agi.core.dht.client.runs import runner
+from agi.core.dht.runs import histories
 
 
 @simulated

@@ -12,10 +12,10 @@ from queues.job_graphs_support import leftovers
 from queues.runs_support import WAIT_S, eventually, simulated
 
 from agi.core.dht import DHTError, JobFailed, NotFound, StepFailed
-from agi.core.dht.client.queues.holds import Holds
-from agi.core.dht.client.queues.postponing import AWAITED_CHILDREN_MAX
-from agi.core.dht.queues.records import JobRecord
-from agi.core.dht.queues.submitted import INLINE_RESULT_BYTES
+from agi.core.dht.client.jobs.holds import Holds
+from agi.core.dht.client.jobs.postponing import AWAITED_CHILDREN_MAX
+from agi.core.dht.jobs.records import JobRecord
+from agi.core.dht.jobs.submitted import INLINE_RESULT_BYTES
 from agi.core.dht.testing.simulation import free_clients
 
 RESULT_TTL_S = 3

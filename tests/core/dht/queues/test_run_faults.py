@@ -13,8 +13,8 @@ from queues import test_run_calls as calls
 from queues.runs_support import WAIT_S, error_of, questions_of, simulated
 
 from agi.core.dht import DHTError, Json, StepFailed
-from agi.core.dht.client.queues.runner import Runner
-from agi.core.dht.queues import runs as stored_runs
+from agi.core.dht.client.runs.runner import Runner
+from agi.core.dht.runs import runs as stored_runs
 from agi.core.dht.testing.simulation import free_clients
 from lab.healthy import in_new_process
 

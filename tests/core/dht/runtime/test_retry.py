@@ -12,7 +12,7 @@ from unittest import mock
 import pytest
 
 from agi.core.dht.client.api import queue_store
-from agi.core.dht.client.queues.map_jobs import MapJobs
+from agi.core.dht.client.queue_api.map_jobs import MapJobs
 from agi.core.dht.client.ranks import patient
 from agi.core.dht.errors import (
     AccessDenied,

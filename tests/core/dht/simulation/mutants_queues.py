@@ -22,14 +22,15 @@ from cluster import Cluster
 from queue_model import do_all_jobs
 
 from agi.core.dht.client.api.queue_store import ClientQueueStore
-from agi.core.dht.client.queues import job as job_calls
-from agi.core.dht.client.queues import queue as calls
+from agi.core.dht.client.queue_api import job as job_calls
+from agi.core.dht.client.queue_api import queue as calls
+from agi.core.dht.client.queue_api.map_outcomes import MapOutcomes
 from agi.core.dht.client.queues.consumer import Consumer, Delivery
 from agi.core.dht.client.queues.isolation import CrashSuspect
 from agi.core.dht.client.queues.lease_keeper import KeptLease
-from agi.core.dht.client.queues.map_outcomes import MapOutcomes
 from agi.core.dht.client.queues.work_loop import WorkLoop
 from agi.core.dht.client.queues.worker import QueueWorker
+from agi.core.dht.jobs import backup
 from agi.core.dht.protocol.formats import chunked_list
 from agi.core.dht.protocol.formats.chunked_list import PIECE, Segment
 from agi.core.dht.protocol.registers import queue_transitions as queue
@@ -44,7 +45,7 @@ from agi.core.dht.protocol.registers.queues import (
     QueueHead,
 )
 from agi.core.dht.protocol.registers.transaction_terms import ReadValue
-from agi.core.dht.queues import backup, leases, outbox
+from agi.core.dht.queues import leases, outbox
 from agi.core.dht.queues.keys import QueueKeys
 from agi.core.dht.queues.operations import LoadedJob, QueueSteps
 from lab.workloads.queues import BURSTS_EVERY, run_queues

@@ -8,12 +8,12 @@ from unittest import mock
 
 from agi.core.dht.coordinator.coordinator import replied
 from agi.core.dht.errors import AccessDenied
+from agi.core.dht.jobs import backup
 from agi.core.dht.membership.bootstrap import Bootstrapper
 from agi.core.dht.node.auth.role_table import RoleTable
 from agi.core.dht.node.garbage import orphan_gc
 from agi.core.dht.parts.stream_cursor import Cursor
 from agi.core.dht.protocol.formats.record import FLAGS, TOMBSTONE
-from agi.core.dht.queues import backup
 from agi.core.dht.repair.merkle_index import MerkleIndex
 from agi.core.dht.repair.restore import Restorer
 from agi.core.dht.replica import live_scan

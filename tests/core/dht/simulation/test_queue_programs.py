@@ -8,15 +8,16 @@ from unittest import mock
 import pytest
 from mutants_queues import requiring_polls
 
-from agi.core.dht.client.queues import consumer, periodic, view
+from agi.core.dht.client.jobs import periodic
+from agi.core.dht.client.jobs.dependencies import Resolver
+from agi.core.dht.client.jobs.follower import JobFollower
+from agi.core.dht.client.queue_api.map_outcomes import MapOutcomes
+from agi.core.dht.client.queues import consumer, view
 from agi.core.dht.client.queues.admission import Admission, _Retry
-from agi.core.dht.client.queues.dependencies import Resolver
-from agi.core.dht.client.queues.follower import JobFollower
-from agi.core.dht.client.queues.map_outcomes import MapOutcomes
 from agi.core.dht.client.queues.upkeep import WorkerMaintenance
 from agi.core.dht.client.queues.worker import QueueManager
+from agi.core.dht.jobs.submitted import JobRecords, LaneSteps
 from agi.core.dht.protocol.registers import queue_groups
-from agi.core.dht.queues.submitted import JobRecords, LaneSteps
 from agi.core.dht.queues.tickets import Tickets
 from lab.workloads.queue_programs import run_program
 

@@ -8,9 +8,9 @@ from unittest import mock
 import pytest
 from mutants_queues import PLANTED, requiring_polls, simulated
 
-from agi.core.dht.client.queues.attempts import Attempt
-from agi.core.dht.client.queues.map_outcomes import MapOutcomes
-from agi.core.dht.queues.submitted import JobRecords
+from agi.core.dht.client.jobs.attempts import Attempt
+from agi.core.dht.client.queue_api.map_outcomes import MapOutcomes
+from agi.core.dht.jobs.submitted import JobRecords
 from lab.workloads.job_graphs import run_graphs
 from lab.workloads.job_runs import run_runs
 from lab.workloads.maps import run_maps

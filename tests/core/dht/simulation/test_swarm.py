@@ -25,11 +25,13 @@ PACKAGE = Path(agi.core.dht.__file__).parent
 SIMULATED = (
     "client",
     "coordinator",
+    "jobs",
     "membership",
     "protocol",
     "queues",
     "repair",
     "replica",
+    "runs",
     "search",
     "uploads",
     "watch",

@@ -14,9 +14,9 @@ from upgrades.upgrade_support import Mixed
 from waiting import HANG_S, result_of
 
 from agi.core.dht import DHTClient, OlderNode, SyncDHTClient
+from agi.core.dht.jobs import lanes
 from agi.core.dht.local import LocalCluster
 from agi.core.dht.protocol.registers.queues import JobsDue
-from agi.core.dht.queues import lanes
 
 pytestmark = pytest.mark.heavy
 

@@ -13,7 +13,7 @@ import threading
 import time
 
 from agi.core.dht import Json, SyncDHTClient
-from agi.core.dht.client.queues import run_calls
+from agi.core.dht.client.runs import run_calls
 
 TURNS = 40
 """Enough steps for an index chunk."""

@@ -8,6 +8,10 @@ from contextlib import suppress
 
 from agi.core.dht.coordinator.consensus import decided
 from agi.core.dht.errors import DHTError, Unavailable, VersionConflict
+from agi.core.dht.jobs.lanes import Lanes
+from agi.core.dht.jobs.records import JobRecord, checked_step, record_of
+from agi.core.dht.jobs.retries import Retry, needed_first, prepare_retry
+from agi.core.dht.jobs.submitted import JobRecords
 from agi.core.dht.node.components import NodeComponents
 from agi.core.dht.node.queue_store import NodeQueueStore
 from agi.core.dht.node.transactions import NodeSteps, commit_if_unchanged
@@ -17,11 +21,7 @@ from agi.core.dht.protocol.registers.consensus import READ_NAME, READ_VALUE
 from agi.core.dht.protocol.registers.transaction_terms import NewValue
 from agi.core.dht.protocol.wire.messages import Op
 from agi.core.dht.queues.keys import QueueKeys
-from agi.core.dht.queues.lanes import Lanes
 from agi.core.dht.queues.operations import QueueSteps
-from agi.core.dht.queues.records import JobRecord, checked_step, record_of
-from agi.core.dht.queues.retries import Retry, needed_first, prepare_retry
-from agi.core.dht.queues.submitted import JobRecords
 
 
 class NodeRetries:

@@ -27,7 +27,7 @@ from agi.core.dht.runtime.decoders import msgpack_decoder
 MARK = b"\0agi.dht.journal\1\0"
 """The magic prefix that identifies a manifest."""
 RUN_MARK = MARK + b"\xc1"
-"""Precedes the record of a job with a history (queues/records.py). Version 0.18.0 would drop that history when it
+"""Precedes the record of a job with a history (jobs/records.py). Version 0.18.0 would drop that history when it
 writes the record, and leave its chunks out of a dump. It takes this for a damaged manifest, and so refuses both."""
 CHUNK_PREFIX = "journal:"
 _STOP = "large"

@@ -1,6 +1,6 @@
 """Subscriptions that only tell their listener which keys to read again. Unlike watches, they need no initial snapshot.
 
-They keep caches valid (watch/cache_entries.py), and report the ends of jobs (client/queues/follower.py).
+They keep caches valid (watch/cache_entries.py), and report the ends of jobs (client/jobs/follower.py).
 """
 
 from __future__ import annotations

@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING
 
 from agi.core.dht.cli.transfer.rows import LoadItem
 from agi.core.dht.errors import DHTError
+from agi.core.dht.jobs import backup
 from agi.core.dht.parts import declared
-from agi.core.dht.queues import backup
 
 if TYPE_CHECKING:
     from agi.core.dht.client import SyncDHTClient

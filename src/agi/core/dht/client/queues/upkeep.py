@@ -10,11 +10,11 @@ from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from typing import TypeAlias
 
-from agi.core.dht.client.queues.attempts import Attempt, interrupt_cancelled
+from agi.core.dht.client.jobs.attempts import Attempt, interrupt_cancelled
 from agi.core.dht.client.queues.view import QueueView
 from agi.core.dht.client.queues.worker import POLL_S, QueueManager, QueueWorker
 from agi.core.dht.errors import DHTError
-from agi.core.dht.queues.submitted import JobRecords
+from agi.core.dht.jobs.submitted import JobRecords
 from agi.core.dht.runtime.retry import is_transient
 
 _log = logging.getLogger("agi.core.dht.client")

@@ -11,14 +11,14 @@ import threading
 from collections.abc import Awaitable, Callable
 from pickle import PicklingError
 
+from agi.core.dht.client.jobs.results import JobCodecs
 from agi.core.dht.client.queues.consumables import may_be_consumed
 from agi.core.dht.client.queues.consumer import Consumer, Delivery, outcome_of
 from agi.core.dht.client.queues.descriptions import DescribedFailure, log_failure
 from agi.core.dht.client.queues.failures import FailureRecorder, note_traceback
 from agi.core.dht.client.queues.isolation import SUSPECT_CRASHES, CrashSuspect, WorkCall
-from agi.core.dht.client.queues.results import JobCodecs
 from agi.core.dht.errors import InvalidRequest, InvalidValue, JobLost
-from agi.core.dht.queues.records import Result
+from agi.core.dht.jobs.records import Result
 from agi.core.dht.runtime.backoff import Backoff
 from agi.core.dht.runtime.tasks import CANCEL_INTERVAL_S, cancel_all, resolve
 

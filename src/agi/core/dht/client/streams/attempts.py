@@ -7,9 +7,9 @@ import asyncio
 from agi.core.dht.client.core.base import ClientCore
 from agi.core.dht.client.queues.consumer import Delivery
 from agi.core.dht.errors import AccessDenied
+from agi.core.dht.jobs.records import record_of
+from agi.core.dht.jobs.submitted import run_of
 from agi.core.dht.protocol.formats.record import HEADER
-from agi.core.dht.queues.records import record_of
-from agi.core.dht.queues.submitted import run_of
 
 
 async def is_superseded(delivery: Delivery, core: ClientCore, timeout: float) -> bool:

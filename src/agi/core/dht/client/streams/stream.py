@@ -12,7 +12,7 @@ from typing import Any, Generic, cast, overload
 from agi.core.dht.client.api.base import CallGroup, KeyValueClient
 from agi.core.dht.client.api.transactions import Transaction
 from agi.core.dht.client.codecs import Codec
-from agi.core.dht.client.queues.handles import JobHandle
+from agi.core.dht.client.queue_api.handles import JobHandle
 from agi.core.dht.client.streams.events import (
     StreamEvent,
     check_codec,

@@ -1,4 +1,4 @@
-"""Runs a blocking job's `step`, `gather` and `ask` calls in the job's thread (client/queues/run_calls.py)."""
+"""Runs a blocking job's `step`, `gather` and `ask` calls in the job's thread (client/runs/run_calls.py)."""
 
 from __future__ import annotations
 
@@ -7,9 +7,9 @@ import inspect
 from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar, cast
 
-from agi.core.dht.client.queues.job import Job, blocking_runner_of, delivery_of, queue_name_for
-from agi.core.dht.client.queues.results import JobCodecs
-from agi.core.dht.client.queues.run_calls import RunCalls, check_callable
+from agi.core.dht.client.jobs.results import JobCodecs
+from agi.core.dht.client.queue_api.job import Job, blocking_runner_of, delivery_of, queue_name_for
+from agi.core.dht.client.runs.run_calls import RunCalls, check_callable
 from agi.core.dht.client.sync.bridge import CoroutineRunner, SyncWrapper, unwrap
 from agi.core.dht.errors import InvalidRequest
 

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from typing import Any
 
 from agi.core.dht.errors import InvalidRequest
+from agi.core.dht.jobs.records import checked_job_id
 from agi.core.dht.node.grpc import search as grpc_search
 from agi.core.dht.node.grpc.messages import (
     CheckedKeys,
@@ -24,7 +25,6 @@ from agi.core.dht.protocol.registers.consensus import PUT, QUEUE, READ_VALUE, RE
 from agi.core.dht.protocol.registers.transaction_terms import KEYS_MAX
 from agi.core.dht.protocol.wire import messages, search_messages
 from agi.core.dht.queues.keys import QueueKeys
-from agi.core.dht.queues.records import checked_job_id
 from agi.core.dht.types import LOCK_PREFIX, SCAN_LIMIT_MAX, Consistency, check_value, encode_key
 from agi.core.dht.watch.ranges import of_key, of_prefix
 

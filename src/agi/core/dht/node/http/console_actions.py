@@ -8,9 +8,9 @@ from functools import partial
 import msgspec
 
 from agi.core.dht.errors import UNREADABLE, InvalidRequest
+from agi.core.dht.jobs.gates import find_gate, gate_of
+from agi.core.dht.jobs.records import Result, checked_job_id
 from agi.core.dht.node.http.console_viewer import Viewer
-from agi.core.dht.queues.gates import find_gate, gate_of
-from agi.core.dht.queues.records import Result, checked_job_id
 
 
 async def _cancel(viewer: Viewer, queue: str) -> dict[str, bool]:

@@ -7,15 +7,15 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from agi.core.dht import system
+from agi.core.dht.jobs.awaited import AwaitedJobs
+from agi.core.dht.jobs.gates import find_gate, gate_of
+from agi.core.dht.jobs.lanes import Lanes
+from agi.core.dht.jobs.lookup import AddedJob, find_entry, find_job
+from agi.core.dht.jobs.records import JobRecord, Phase
 from agi.core.dht.node.http.console_jobs import Row, due_fields, fields_of, gate_fields
 from agi.core.dht.node.http.console_values import result_text, shortened, text_of
-from agi.core.dht.queues.awaited import AwaitedJobs
 from agi.core.dht.queues.entries import PREVIEW_BYTES, preview_of
-from agi.core.dht.queues.gates import find_gate, gate_of
-from agi.core.dht.queues.lanes import Lanes
-from agi.core.dht.queues.lookup import AddedJob, find_entry, find_job
-from agi.core.dht.queues.records import JobRecord, Phase
-from agi.core.dht.queues.runs import Runs, StoredQuestion
+from agi.core.dht.runs.runs import Runs, StoredQuestion
 
 AWAITED_MAX = 50
 """How many of the jobs that a blocked job waits for are shown."""

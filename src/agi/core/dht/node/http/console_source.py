@@ -10,6 +10,9 @@ import msgspec
 
 from agi.core.dht.coordinator.coordinator import replied
 from agi.core.dht.errors import DHTError, NotReady
+from agi.core.dht.jobs.lanes import Lanes
+from agi.core.dht.jobs.records import Result
+from agi.core.dht.jobs.submitted import JobRecords
 from agi.core.dht.node.job_retries import NodeRetries
 from agi.core.dht.node.node import ClusterNode
 from agi.core.dht.node.queue_store import NodeQueueStore
@@ -19,12 +22,9 @@ from agi.core.dht.protocol.registers.consensus import QUEUE
 from agi.core.dht.protocol.wire.messages import Get, Op, Query, QueryReply, Scan, ScanReply, Update
 from agi.core.dht.protocol.wire.search_messages import Nearest, NearestReply
 from agi.core.dht.queues.keys import QueueKeys
-from agi.core.dht.queues.lanes import Lanes
 from agi.core.dht.queues.operations import QueueSteps
-from agi.core.dht.queues.records import Result
-from agi.core.dht.queues.runs import Runs
-from agi.core.dht.queues.submitted import JobRecords
 from agi.core.dht.ring.transition import JointRing
+from agi.core.dht.runs.runs import Runs
 from agi.core.dht.runtime.tasks import in_thread
 from agi.core.dht.watch.inbox import Inbox
 

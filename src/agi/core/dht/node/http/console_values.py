@@ -9,10 +9,10 @@ from contextlib import suppress
 import msgspec
 
 from agi.core.dht.errors import UNREADABLE, StorageCorrupt
+from agi.core.dht.jobs.records import Result
+from agi.core.dht.jobs.submitted import INLINE_RESULT_BYTES
 from agi.core.dht.node.http.console_search import fields_text
 from agi.core.dht.protocol.formats.vectors import item_of
-from agi.core.dht.queues.records import Result
-from agi.core.dht.queues.submitted import INLINE_RESULT_BYTES
 
 TEXT_CHARACTERS = 16_000
 """How much of a body, a result or a payload is shown."""

@@ -1,5 +1,5 @@
 """Recognizes the keys of a large value's chunks and work records, whose layout parts/large.py describes, and those of a
-journal's and a run's chunks (parts/journals.py, queues/history_parts.py)."""
+journal's and a run's chunks (parts/journals.py, runs/history_parts.py)."""
 
 from __future__ import annotations
 

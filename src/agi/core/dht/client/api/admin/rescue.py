@@ -16,8 +16,8 @@ from agi.core.dht.client.api.base import KeyValueClient, core_of
 from agi.core.dht.client.api.parts import EntryWithParts, PartsScan, PartsStore
 from agi.core.dht.client.api.scan import ScanCursor
 from agi.core.dht.errors import DHTError, StorageCorrupt, Unavailable
+from agi.core.dht.jobs.backup import EntryStore
 from agi.core.dht.protocol.access import before_reserved
-from agi.core.dht.queues.backup import EntryStore
 from agi.core.dht.types import Consistency, Entry
 
 LIST_S = 60.0

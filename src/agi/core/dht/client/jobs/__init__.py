@@ -1,0 +1,1 @@
+"""Submitted jobs in the client: submissions, attempts, results and dependencies."""

@@ -1,0 +1,1 @@
+"""Submitted jobs, which are built on queues: their records, results, keys and dependencies."""

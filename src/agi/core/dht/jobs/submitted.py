@@ -1,0 +1,533 @@
+"""The operations on submitted jobs. `JobRecords` reads and changes their records, and `LaneSteps` keeps the records up
+to date as the jobs move through a lane (jobs/lanes.py)."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import AsyncGenerator, Callable, Collection
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from functools import partial
+from itertools import takewhile
+
+import msgspec
+
+from agi.core.dht.errors import NotFound
+from agi.core.dht.jobs.digests import Origin
+from agi.core.dht.jobs.gates import Gate, entry_pages, find_gate, gate_of, mark_if_failed, read_permitted, records_of
+from agi.core.dht.jobs.origins import origin_of_resolution
+from agi.core.dht.jobs.predictions import Predictions
+from agi.core.dht.jobs.records import JobRecord, Result, Run, checked_step, job_id_of, record_of
+from agi.core.dht.protocol.formats.chunked_list import PIECE, Segment
+from agi.core.dht.protocol.registers import queue_groups
+from agi.core.dht.protocol.registers.queues import GroupKey, InFlightJob, NextJobs, QueueHead, StoredJob, job_of
+from agi.core.dht.queues.admin import delete_keys, running_jobs
+from agi.core.dht.queues.commands import REFRESH_WAKE_PREFIX, WAKE_UP_S
+from agi.core.dht.queues.keys import PRIORITIES, QueueKeys
+from agi.core.dht.queues.operations import LoadedJob, QueueSteps, dead_record_of
+from agi.core.dht.queues.store import QueueStore
+from agi.core.dht.runtime.backoff import Backoff
+from agi.core.dht.runtime.tasks import all_of
+from agi.core.dht.types import SCAN_LIMIT_MAX
+
+INLINE_RESULT_BYTES = 64 * 1024
+"""A larger result gets a key of its own, so that reading a job's status stays cheap."""
+DEAD_LETTER_WAIT_S = 1.0
+RESULT_MARGIN_S = 3600.0
+"""The extra TTL of a large result's key while the job's record is being written, because it must not expire first."""
+DROP_INTERVAL_S = 1.0
+"""How often a process looks for bodies to drop from a full store, because that takes a scan."""
+RETRIES_PER_READ = 64
+DISCARD_FIRST = 8
+DISCARD_MAX = 512
+"""How many records a worker reads to find a run of cancelled jobs. The number doubles while all of them are."""
+
+
+class JobRecords:
+    """Reads and changes the records of one queue's submitted jobs."""
+
+    def __init__(self, store: QueueStore, keys: QueueKeys) -> None:
+        self.store = store
+        self.keys = keys
+
+    def key_of(self, job_id: str) -> str:
+        return self.keys.record(job_id)
+
+    async def read(self, job_ids: Collection[str]) -> dict[str, JobRecord | None]:
+        keys = {job_id: self.keys.record(job_id) for job_id in job_ids}
+        found = await self.store.get(list(keys.values()))
+        values = {job_id: found[key] for job_id, key in keys.items()}
+        return {job_id: None if value is None else record_of(value) for job_id, value in values.items()}
+
+    async def get(self, job_id: str) -> JobRecord:
+        """Returns a job's record. Raises NotFound."""
+        if (record := (await self.read([job_id]))[job_id]) is None:
+            raise self.not_found(job_id)
+        return record
+
+    async def were_pruned(self) -> bool:
+        """Returns whether `prune` has recently deleted records, and the queue has not been deleted since."""
+        return (await self.store.get([self.keys.pruned]))[self.keys.pruned] is not None
+
+    def not_found(self, name: str) -> NotFound:
+        return NotFound(f"queue {self.keys.name!r} has no job {name}: it is unknown, or its result has expired")
+
+    async def current(self, job_id: str) -> JobRecord:
+        """Like `get`, but reports a job as waiting if its worker has died or handed it back, although the stored record
+        still says that it is running."""
+        record = await self.get(job_id)
+        if record.state != "running" or await self.is_in_flight(record):
+            return record
+        later = await self.get(job_id)
+        return msgspec.structs.replace(later, state="waiting") if later == record else later
+
+    async def _runs_in_flight(self, priority: str) -> set[Run]:
+        head = await QueueSteps(self.store, self.keys.of_lane(priority), 1).head()
+        return {Run(taken.worker, taken.number) for taken in head.taken}
+
+    async def _stored_pages(self, first_id: str) -> AsyncGenerator[dict[str, JobRecord], None]:
+        prefix = self.keys.record("")
+        async for page in QueueSteps(self.store, self.keys, 1).pages(prefix + first_id, prefix + "~", SCAN_LIMIT_MAX):
+            yield {key.removeprefix(prefix): record_of(value) for key, value in page}
+
+    async def _in_flight_pages(self, first_id: str) -> AsyncGenerator[dict[str, JobRecord], None]:
+        """Like `_stored_pages`, for the jobs that workers have taken. Only those can be `current`ly running."""
+        lanes = [QueueSteps(self.store, self.keys.of_lane(priority), 1) for priority in PRIORITIES]
+        taken = set[str]()
+        for lane, head in zip(lanes, await all_of(lane.head() for lane in lanes), strict=True):
+            for each in sorted(head.taken, key=lambda each: each.run.id):  # This reads each chunk once.
+                taken.update(job_id_of(job_of(job).id) for job in await lane.jobs_of(each.run))
+        job_ids = sorted(job_id for job_id in taken if job_id >= first_id)
+        for start in range(0, len(job_ids), SCAN_LIMIT_MAX):
+            found = await self.read(job_ids[start : start + SCAN_LIMIT_MAX])
+            yield {job_id: record for job_id, record in found.items() if record is not None}
+
+    async def scan(self, first_id: str = "", state: str | None = None) -> AsyncGenerator[tuple[str, JobRecord], None]:
+        """Yields the id and the `current` record of each job, in the order of the ids. It may leave out jobs that are
+        not in `state`."""
+        async for records in (self._in_flight_pages if state == "running" else self._stored_pages)(first_id):
+            busy = sorted({record.priority for record in records.values() if record.state == "running"})
+            runs = {run for priority in busy for run in await self._runs_in_flight(priority)}
+            for job_id, record in records.items():
+                if record.state == "running" and record.run not in runs:
+                    with suppress(NotFound):
+                        records[job_id] = await self.current(job_id)
+                yield job_id, records[job_id]
+
+    async def is_in_flight(self, record: JobRecord) -> bool:
+        """Returns whether a worker still has the job's last attempt."""
+        return record.run is not None and record.run in await self._runs_in_flight(record.priority)
+
+    async def await_dead_letter(self, record: JobRecord) -> None:
+        """Waits briefly until a failed job is in the dead-letter queue. Its worker marks the record as failed first,
+        and only then moves the job."""
+        backoff = Backoff(DEAD_LETTER_WAIT_S / 256, DEAD_LETTER_WAIT_S / 8)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(DEAD_LETTER_WAIT_S):
+                while await self.is_in_flight(record):  # noqa: ASYNC110  # Nothing reports the move.
+                    await asyncio.sleep(backoff.next_s())
+
+    async def record_of_entry(self, entry: bytes) -> JobRecord | None:
+        """Returns the record of the job whose queue entry has the id `entry`, or None if the record has expired, was
+        deleted or belongs to a later submission."""
+        job_id = job_id_of(entry)
+        return _if_of_entry((await self.read([job_id]))[job_id], entry)
+
+    async def change(
+        self, entry: bytes, transition: Callable[[JobRecord], JobRecord], known: JobRecord | None = None
+    ) -> JobRecord | None:
+        """Atomically applies `transition` to a job's record (J1), and returns the record as `record_of_entry` does.
+        Passing the `known` record saves a read."""
+        if (before := known or await self.record_of_entry(entry)) is None:
+            return None
+        after = await self.update(before, lambda each: transition(each) if each.entry == entry else each)
+        if (record := _if_of_entry(after, entry)) is not None and before.is_pending:
+            self.report_outcome(record)
+        return record
+
+    async def update(
+        self, known: JobRecord, transition: Callable[[JobRecord], JobRecord], *, is_dropped: bool = False
+    ) -> JobRecord | None:
+        """Applies `transition` to whichever entry the job has, until that changes nothing, and returns the record.
+        `is_dropped` describes `known`, as in `checked_step`."""
+        record = known
+        # If a later release has stored more fields, the first compare-and-swap fails and returns the exact bytes.
+        value = record.encode()
+        while (new := transition(record)) != record:
+            found = await self._swap(value, record, new, is_dropped=is_dropped and record.entry == known.entry)
+            if found is None:
+                return None
+            value = found
+            record = record_of(found)
+        return record
+
+    async def _swap(self, stored: bytes, old: JobRecord, new: JobRecord, *, is_dropped: bool) -> bytes | None:
+        """The only write of a record outside of transactions. Returns what is stored afterwards."""
+        ttl_s = checked_step(old, new, is_dropped=is_dropped)
+        return await self.store.replace(self.key_of(old.job_id), stored, new.encode(), ttl_s)
+
+    def report_outcome(self, record: JobRecord) -> None:
+        if not record.is_pending and (record.stage or record.is_awaited):
+            self.store.job_ended(self.keys, record)
+
+    async def places(self, priority: str) -> dict[Run, tuple[str, float]]:
+        """Returns the worker and the duration of each attempt that is running in a lane."""
+        steps = QueueSteps(self.store, self.keys.of_lane(priority), 1)
+        head = await steps.head()
+        running = zip(head.taken, await running_jobs(steps, head), strict=True)
+        return {Run(taken.worker, taken.number): (job.worker, job.seconds) for taken, job in running}
+
+    def large_result_key(self, record: JobRecord) -> str:
+        result = record.result or record.earlier
+        return self.keys.results + result.key_suffix if result and result.key_suffix else ""
+
+    async def finish(
+        self, record: JobRecord, result: Result, store_in: Callable[[JobRecord, Result], JobRecord]
+    ) -> tuple[JobRecord | None, int]:
+        """Stores a job's result with the transition `store_in`, unless the job has an outcome already. Returns its
+        record as `change` does, and the version of the result's key, or 0 if this call has stored none."""
+        result, values = self.split_result(record, result)
+        if not values:
+            return await self.change(record.entry, lambda each: store_in(each, result), record), 0
+
+        def finished(each: JobRecord) -> JobRecord:
+            return store_in(each, result) if each.keep_s <= keep_s else each
+
+        after: JobRecord | None = record
+        keep_s = -math.inf
+        # This repeats if a dependent has held the job meanwhile, because the result must last as long (J14).
+        while after is not None and after.keep_s > keep_s:
+            keep_s = after.keep_s
+            (version,) = (await self.store.put(values, keep_s + RESULT_MARGIN_S)).values()
+            after = await self.change(record.entry, finished, after)
+            if after is not None and not after.is_pending:
+                break
+        if after is not None and result in (after.result, after.earlier):
+            return after, version
+        await self.store.delete(list(values))
+        return after, 0
+
+    def split_result(self, record: JobRecord, result: Result) -> tuple[Result, dict[str, bytes]]:
+        """Splits a result into the part that the job's record stores and, if it is large, a separate key and value that
+        must be stored first."""
+        if len(result.value) <= INLINE_RESULT_BYTES:
+            return result, {}
+        suffix = f"{job_id_of(record.entry)}:{self.store.new_id().hex()}"
+        return Result(result.is_bytes, key_suffix=suffix), {self.keys.results + suffix: result.value}
+
+    async def value_of(self, record: JobRecord) -> bytes:
+        """Returns the encoded result of a job that is done. Raises NotFound if it has just expired."""
+        assert record.result is not None
+        if not record.result.key_suffix:
+            return record.result.value
+        key = self.keys.results + record.result.key_suffix
+        if (value := (await self.store.get([key]))[key]) is None:
+            raise self.not_found(record.name)
+        return value
+
+    async def delete(self, done: Collection[JobRecord]) -> list[str]:
+        """Deletes jobs that are done. Returns the keys of their large results, which may have chunks."""
+        await self.store.delete([self.key_of(job_id_of(each.entry)) for each in done])
+        return [self.keys.results + each.result.key_suffix for each in done if each.result and each.result.key_suffix]
+
+    async def cancel(self, job_id: str, digest: bytes = b"", *, dependencies: bool = False) -> bool:
+        """Cancels a job unless it has an outcome, or differs from `digest`. Returns whether it is cancelled. Raises
+        NotFound."""
+
+        def cancelled(each: JobRecord) -> JobRecord:
+            return each if each.differs_from(digest) else each.cancelled(dependencies=dependencies)
+
+        known = await self.get(job_id)
+        while (record := await self.change(known.entry, cancelled, known)) is None:
+            known = await self.get(job_id)  # It has expired, or has another entry.
+        if record.state != "cancelled" or record.differs_from(digest):
+            return False
+        if known.is_pending:
+            self.interrupt(record)
+        return True
+
+    async def resolve(self, job_id: str, result: Result, digest: bytes = b"") -> tuple[JobRecord | None, int]:
+        """Like `finish`, for whichever entry a job has. The record is None if it differs from `digest`. Raises
+        NotFound."""
+        while not (known := await self.get(job_id)).differs_from(digest):
+            if not known.is_pending:
+                return known, 0
+            origin = await self._origin_of_resolution(known, result) if known.key else None
+            record, version = await self.finish(known, result, partial(JobRecord.resolved, origin=origin))
+            if record is not None:
+                return record, version
+        return None, 0
+
+    async def _origin_of_resolution(self, record: JobRecord, result: Result) -> Origin | None:
+        gate = Gate([], b"", 0)
+        if record.stage:
+            if (value := await find_gate(self.store, self.keys, record.entry)) is None:
+                return None
+            gate = gate_of(value)
+        known = await read_permitted(self.store, gate.submitted_after + gate.found)
+        return origin_of_resolution(record, result, gate, known)
+
+    async def cancel_unless_held(self, known: JobRecord, digest: bytes) -> None:
+        """Cancels a job and its dependencies, unless a job depends on it. The hold shares the record with the outcome,
+        so the two cannot miss each other (J20)."""
+
+        def cancelled(each: JobRecord) -> JobRecord:
+            return each if each.is_held or each.differs_from(digest) else each.cancelled(dependencies=True)
+
+        record = await self.update(known, cancelled)
+        if record is not None and record.state == "cancelled":
+            self.report_outcome(record)
+            self.interrupt(record)
+
+    def interrupt(self, record: JobRecord) -> None:
+        """Makes the worker of a job's last attempt read the record soon. It also polls."""
+        if record.run is not None:
+            notice = {self.keys.wake_key(record.run.worker): REFRESH_WAKE_PREFIX + self.store.new_id()}
+            self.store.later(self.store.put(notice, WAKE_UP_S))
+
+    async def start_record_ttl(self, entry: bytes) -> JobRecord | None:
+        """Starts the TTL of a failed job's record, which has none while the job is in the dead-letter queue. Returns
+        the record, if there is such a job."""
+        key = self.key_of(job_id_of(entry))
+        if (value := (await self.store.get([key]))[key]) is None:
+            return None
+        record = record_of(value)
+        if record.entry != entry or record.state != "failed":
+            return None
+        await self._swap(value, record, record, is_dropped=True)
+        return record
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SubmittedJob(LoadedJob):
+    """A submitted job that a worker has taken, with its record at that time, or a prediction of it."""
+
+    record: JobRecord
+
+    @property
+    def id(self) -> str:
+        return job_id_of(self.stored.id)
+
+    @property
+    def key(self) -> str:
+        return self.record.key
+
+
+def _if_of_entry(record: JobRecord | None, entry: bytes) -> JobRecord | None:
+    return record if record is not None and record.entry == entry else None
+
+
+def is_void(record: JobRecord | None) -> bool:
+    """Returns whether the entry with this record can never run, and no worker is about to count it as done."""
+    return record is None or record.state == "cancelled" or (record.state == "done" and record.run is None)
+
+
+def run_of(job: LoadedJob) -> Run:
+    return Run(job.worker, job.claim.number)
+
+
+class LaneSteps(QueueSteps):
+    """The operations on one lane: the queue of the submitted jobs of one priority.
+
+    A job's record decides whether it may run, and takes the place of its completion mark (J2).
+
+    Attributes:
+        may_predict: whether the record of a new job may be predicted instead of read.
+    """
+
+    def __init__(self, store: QueueStore, keys: QueueKeys, attempts: int) -> None:
+        super().__init__(store, keys, attempts)
+        self.records = JobRecords(store, keys)
+        self.predictions = Predictions()
+        self.may_predict = False
+        self._discarding = asyncio.Lock()
+        self._discard_counts: dict[GroupKey, int] = {}
+        self._next_drop = 0.0
+
+    def public_id(self, job: StoredJob) -> str:
+        return job_id_of(job.id)
+
+    async def _load(self, taken: InFlightJob) -> LoadedJob | None:
+        if (job := await super()._load(taken)) is None:
+            return None
+        record = await self._likely_record(job)
+        if record is not None and record.is_pending:
+            return SubmittedJob(
+                job.worker,
+                job.claim,
+                job.stored,
+                job.tries,
+                job.crashes,
+                is_first_delivery=job.is_first_delivery,
+                record=record,
+            )
+        await self._settle(job, record, "", 0)
+        if is_void(record):
+            await self.discard_cancelled(job.stored.group)
+        return None
+
+    async def _likely_record(self, job: LoadedJob) -> JobRecord | None:
+        is_new = not job.tries and not job.crashes
+        if self.may_predict and is_new and (predicted := self.predictions.predict(job.stored)) is not None:
+            return predicted
+        record = await self.records.record_of_entry(job.stored.id)
+        if record is not None:
+            self.predictions.learn(record)
+        return record
+
+    async def discard_cancelled(self, group: str | None = None) -> bool:
+        """Removes a batch of cancelled jobs from the front of each list, or of one group's, in one write for each (J7).
+        Returns whether there may be more."""
+        async with self._discarding:
+            head = await self.head()
+            lists = head.lists
+            self._discard_counts = {key: count for key, count in self._discard_counts.items() if key in lists}
+            if group is not None:
+                key = queue_groups.key_of(head, group)
+                lists = {} if key is None else {key: lists[key]}
+            has_more = False
+            for key, jobs in lists.items():
+                if jobs.runs and await self._discard_from(key, jobs.runs[0]):
+                    has_more = True
+                elif jobs.again:
+                    has_more |= await self._discard_from(key, jobs.again[0].run)
+            return has_more
+
+    async def _discard_from(self, key: GroupKey, first: Segment) -> bool:
+        if first.level > PIECE:
+            await self._open(first.id)
+            return True
+        most = self._discard_counts.get(key, DISCARD_FIRST)
+        jobs = [job_of(job) for job in (await self.jobs_of(first))[:most]]
+        found = await self.records.read([job_id_of(job.id) for job in jobs]) if jobs else {}
+        pairs = ((job, _if_of_entry(found[job_id_of(job.id)], job.id)) for job in jobs)
+        void = list(takewhile(lambda pair: is_void(pair[1]), pairs))
+        count = 0
+        if void:
+            await self.keep_bodies(void)
+            segment = Segment(len(void), first.level, first.id, first.start)
+            count = (await self.change(NextJobs("", discard=segment))).discarded
+        has_more = count > 0 and len(void) == len(jobs)
+        self._discard_counts[key] = min(2 * most, DISCARD_MAX) if has_more else DISCARD_FIRST
+        return has_more
+
+    async def keep_bodies(self, jobs: list[tuple[StoredJob, JobRecord | None]]) -> None:
+        """Stores the bodies of cancelled jobs that are about to leave the lane, for as long as their records exist.
+        A full store drops them instead."""
+        by_ttl: dict[float, dict[str, bytes]] = {}
+        for job, record in jobs:
+            if record is not None and record.state == "cancelled":
+                by_ttl.setdefault(record.own_keep_s, {})[self.keys.cancelled + job.id.hex()] = job.body
+        if by_ttl and (
+            await self.store.is_full(self.keys.head)
+            or not all(await all_of(self.store.put_if_room(bodies, ttl_s) for ttl_s, bodies in by_ttl.items()))
+        ):
+            self.follow_up(self.drop_kept_bodies)
+
+    async def drop_kept_bodies(self) -> None:
+        """Frees the space of the cancelled jobs' bodies, which can then no longer be retried."""
+        if (now := self.store.boottime()) >= self._next_drop:
+            self._next_drop = now + DROP_INTERVAL_S
+            await delete_keys(self, await self.store.list_keys(self.keys.cancelled))
+            async for entries in entry_pages(self.store, self.keys.closed_gates):
+                records = await records_of(self.store, self.keys, entries)
+                await all_of(mark_if_failed(self.store, self.keys, record) for record in records.values())
+                await delete_keys(self, [*map(self.keys.closed_gate, entries)])
+
+    async def is_committed(self, job: StoredJob) -> bool:
+        record = await self.records.record_of_entry(job.id)
+        return record is not None and record.state == "done"
+
+    async def acknowledge_committed(self, job: LoadedJob) -> bool:
+        """Acknowledges a job whose record says that it is done. Returns whether it was still assigned to the worker."""
+        return not (await self.change(NextJobs(job.worker, ends=[job.claim]))).lost
+
+    async def fail(self, job: LoadedJob, error: str, delay_s: float, *, taken_ms: int = 0) -> bool:
+        if not self.is_last_attempt(job):
+            record = await self.records.change(job.stored.id, lambda each: each.awaiting_retry(run_of(job), error))
+        elif (await self.head()).is_assigned(job.worker, job.claim):
+            job = replace(job, is_last=True)
+            record = await self.records.change(
+                job.stored.id, lambda each: each.failed(error, job.traceback, job.stored.added_ms)
+            )
+        else:
+            return False
+        return await self._settle(job, record, error, delay_s)
+
+    async def postpone(self, job: LoadedJob, delay_s: float) -> bool:
+        record = await self.records.change(job.stored.id, lambda each: each.awaiting_retry(run_of(job), each.error))
+        if record is not None and record.is_pending:
+            return await super().postpone(job, delay_s)
+        return await self._settle(job, record, "", 0)
+
+    async def remove_void(self, job: LoadedJob) -> None:
+        await self._remove_job(job.worker, job.claim)
+
+    async def _settle(self, job: LoadedJob, record: JobRecord | None, error: str, delay_s: float) -> bool:
+        """Removes, acknowledges, retries or dead-letters a job's queue entry, according to the state in its record.
+        Returns whether the job was still assigned to the worker."""
+        if record is None or record.state == "cancelled":
+            await self.keep_bodies([(job.stored, record)])
+            return await self._remove_job(job.worker, job.claim)
+        if record.state == "done":
+            # The first delivery of an entry whose job another attempt has finished is a copy from a second relay (Q12).
+            is_copy = job.is_first_delivery and record.run != run_of(job)
+            return await (self._remove_job(job.worker, job.claim) if is_copy else self.acknowledge_committed(job))
+        if record.state == "failed":
+            return await self._bury(job, record)
+        return await super().fail(job, error, delay_s)
+
+    async def _bury(self, job: LoadedJob, record: JobRecord) -> bool:
+        """Dead-letters the entry of a failed job. A crash may have left two copies of it (Q3), which share the one
+        dead letter that the record names."""
+        stored = msgspec.structs.replace(job.stored, added_ms=record.added_ms or job.stored.added_ms)
+        key = self.keys.dead_job(stored)
+        if stored.added_ms != job.stored.added_ms and (await self.store.get([key]))[key] is not None:
+            return await self._remove_job(job.worker, job.claim)
+        # This delivery is no attempt if an earlier one has failed the job.
+        tries = job.tries if record.run == run_of(job) or job.is_last else max(0, job.tries - 1)
+        had = await super().fail(replace(job, stored=stored, tries=tries, is_last=True), record.error, 0)
+        later = await self.records.record_of_entry(stored.id)
+        if later is None or later.is_final:  # A retry has overtaken this worker, and has found no letter to delete.
+            await self.store.delete([key])
+        return had
+
+    async def has_retries(self, start: str, end: str) -> bool:
+        async for page in self.pages(start, end, RETRIES_PER_READ):
+            entries = [self.keys.job_of_retry(key) for key, _ in page]
+            found = await self.records.read([*map(job_id_of, entries)])
+            if not all(is_void(_if_of_entry(found[job_id_of(entry)], entry)) for entry in entries):
+                return True
+        return False
+
+    async def requeue_dead(self, jobs: dict[str, StoredJob], head: QueueHead, sweep: int) -> bool:
+        """The records must be waiting before a worker gets the jobs, so an intent lets the next sweep finish (J9)."""
+        intent = f"{min(jobs)} {max(jobs)}".replace(self.keys.dead, "").encode()
+        await self.store.put({self.keys.retrying: intent})
+        await all_of(self.records.change(job.id, JobRecord.requeued_if_failed) for job in jobs.values())
+        if is_moved := await super().requeue_dead(jobs, head, sweep):
+            await self.store.remove(self.keys.retrying, intent)
+        return is_moved
+
+    async def finish_interrupted(self, head: QueueHead, sweep: int) -> None:
+        await super().finish_interrupted(head, sweep)
+        if (intent := (await self.store.get([self.keys.retrying]))[self.keys.retrying]) is None:
+            return
+        first, last = (self.keys.dead + name for name in intent.decode().split())
+        async for page in self.pages(first, last + "\0", RETRIES_PER_READ):
+            dead = {key: job_of(dead_record_of(value)[0]) for key, value in page}
+            records = await all_of(self.records.record_of_entry(job.id) for job in dead.values())
+            jobs = {key: dead[key] for key, each in zip(dead, records, strict=True) if each and each.state == "waiting"}
+            if jobs and not await super().requeue_dead({key: self.revived(jobs[key]) for key in jobs}, head, sweep):
+                return
+        await self.store.remove(self.keys.retrying, intent)
+
+    async def drop_dead(self, jobs: dict[str, StoredJob]) -> None:
+        """Dependencies are released last, because `retry_dead` can run a job for as long as it has a dead letter."""
+        records = await all_of(self.records.start_record_ttl(job.id) for job in jobs.values())
+        await super().drop_dead(jobs)
+        gated = (record for record in records if record is not None and record.stage)
+        for record in await all_of(self.records.change(each.entry, JobRecord.dropped, each) for each in gated):
+            if record is not None:
+                self.records.report_outcome(record)

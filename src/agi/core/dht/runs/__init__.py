@@ -1,0 +1,1 @@
+"""Runs, which are built on submitted jobs: their stored histories and questions."""

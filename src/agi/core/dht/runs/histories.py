@@ -1,0 +1,154 @@
+"""The history of a run: what its `step`, `gather` and `ask` calls have returned (J22).
+
+It is a field of the job's record, so it shares the record's fence, lifetime and place in a dump. The field holds the
+last bytes of the encoded calls, and names the immutable chunks that hold the others (runs/history_parts.py).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from typing import Literal, NamedTuple, TypeAlias
+
+import msgspec
+from msgspec.structs import replace
+
+CALLS_MAX = 20_000
+HISTORY_BYTES_MAX = 64 * 1024 * 1024
+"""Each start of a run reads its whole history, and repeats its calls."""
+QUESTIONS_MAX = 32
+INLINE_BYTES = 512
+FOLD = 32
+"""This many chunk ids move to an index chunk, whose id then comes first. Together, these three keep a record small
+enough for a watch's report, and for a full store."""
+CHUNK_BYTES = 1024 * 1024
+DATA, INDEX = b"\0", b"\1"
+"""The first byte of a chunk's id."""
+
+CallKind: TypeAlias = Literal["step", "gather", "ask"]
+
+
+class Outcome(NamedTuple):
+    """A stored value, or the text of a failure."""
+
+    kind: Literal["bytes", "msgpack", "failed", "cancelled"]
+    value: bytes
+
+    @property
+    def is_failure(self) -> bool:
+        return self.kind in ("failed", "cancelled")
+
+
+class Call(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=0):
+    """The state of one call. The last entry of a name counts.
+
+    Attributes:
+        outcomes: one for each child, or else one. None stands for one that is unknown, or was a failure to try again.
+        digest: that of the children's bodies, or of the question's payload.
+        ids: those of the children, or that of the question.
+        queue: that of the children.
+    """
+
+    name: str
+    kind: CallKind
+    outcomes: list[Outcome | None]
+    digest: bytes = b""
+    ids: list[bytes] = []
+    queue: str = ""
+
+    @property
+    def has_ended(self) -> bool:
+        return None not in self.outcomes
+
+    @property
+    def failures(self) -> list[Outcome]:
+        return [each for each in self.outcomes if each is not None and each.is_failure]
+
+    @property
+    def awaited_children(self) -> list[bytes]:
+        if self.kind != "gather":
+            return []
+        return [child for child, outcome in zip(self.ids, self.outcomes, strict=True) if outcome is None]
+
+    def without_failures(self) -> Call:
+        return replace(self, outcomes=[None if each is None or each.is_failure else each for each in self.outcomes])
+
+
+class Answer(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=1):
+    """The entry that closes a question. It can be written without reading the history."""
+
+    question: bytes
+    outcome: Outcome
+
+
+class OpenQuestion(NamedTuple):
+    """`id` is also that of the chunk with its `Prompt`."""
+
+    id: bytes
+    deadline_ms: int
+
+
+class Prompt(NamedTuple):
+    """What a question shows."""
+
+    name: str
+    payload: Outcome
+
+
+class History(msgspec.Struct, array_like=True, frozen=True):
+    """The field of a job's record.
+
+    Attributes:
+        run: a random id, which tells this run from another job with the same key.
+        seen: as in a `Gate`, for the inputs that the run had when it made its first call.
+        count, size: the number of its entries, and their bytes.
+    """
+
+    run: bytes
+    seen: tuple[int, bytes] | None = None
+    count: int = 0
+    size: int = 0
+    chunks: list[bytes] = []
+    tail: bytes = b""
+    questions: list[OpenQuestion] = []
+
+    def answerable(self, now_ms: int) -> list[OpenQuestion]:
+        return [each for each in self.questions if now_ms < each.deadline_ms]
+
+    def extended(
+        self, entries: Sequence[Call | Answer], new_id: Callable[[], bytes], asked: Sequence[OpenQuestion] = ()
+    ) -> tuple[History, dict[bytes, bytes]]:
+        """Returns the history with these entries and questions, and the chunks to store before it, by their ids."""
+        added = b"".join(map(encode, entries))
+        tail = self.tail + added
+        ids = [*self.chunks]
+        chunks = {}
+        if len(tail) > INLINE_BYTES:
+            for start in range(0, len(tail), CHUNK_BYTES):
+                if len(ids) >= FOLD:
+                    index = INDEX + new_id()
+                    chunks[index] = encode(ids)
+                    ids = [index]
+                ids.append(DATA + new_id())
+                chunks[ids[-1]] = tail[start : start + CHUNK_BYTES]
+            tail = b""
+        closed = {each.question for each in entries if isinstance(each, Answer)}
+        questions = [*(each for each in self.questions if each.id not in closed), *asked]
+        count = self.count + len(entries)
+        return History(self.run, self.seen, count, self.size + len(added), ids, tail, questions), chunks
+
+    def calls(self, chunks: Iterable[bytes]) -> dict[str, Call]:
+        """Returns the calls by name, in the order of their first entries, given the data chunks in order."""
+        array_header = b"\xdd" + self.count.to_bytes(4)
+        entries = _decode_entries(b"".join([array_header, *chunks, self.tail]))
+        answers = {each.question: each.outcome for each in entries if isinstance(each, Answer)}
+        calls = {each.name: each for each in entries if isinstance(each, Call)}
+        for name, call in calls.items():
+            if call.kind == "ask":
+                calls[name] = replace(call, outcomes=[answers.get(call.ids[0])])
+        return calls
+
+
+encode = msgspec.msgpack.Encoder().encode
+decode_index = msgspec.msgpack.Decoder(list[bytes]).decode
+decode_prompt = msgspec.msgpack.Decoder(Prompt).decode
+_decode_entries = msgspec.msgpack.Decoder(list[Call | Answer]).decode
