@@ -45,7 +45,7 @@ from agi.core.dht.protocol.registers import consensus as registers
 from agi.core.dht.protocol.registers import locks, queue_groups, queues, slot_table, transaction_terms
 from agi.core.dht.protocol.registers import streams as stream_commands
 from agi.core.dht.protocol.replication import group_commit, merkle
-from agi.core.dht.queues import additions, arguments, entries, slots
+from agi.core.dht.queues import additions, arguments, entries, slots, texts
 from agi.core.dht.queues import keys as queue_keys
 from agi.core.dht.redis import connection
 from agi.core.dht.redis.commands import keyspace
@@ -148,7 +148,7 @@ A queue can be of any length. Each is coordinated through one key, so use severa
 | Size of a submitted job | {submissions.SUBMITTED_BYTES_MAX:,} bytes | `InvalidValue` |
 | Size of a result | none; {grpc_jobs.RESULT_MIB_MAX} MiB for gRPC's `GetJob`, and 64 KiB for `ResolveJob` | its error names the key to read with `GetStream` |
 | Size of a progress report | {size(results.PROGRESS_BYTES_MAX)} as MessagePack | `InvalidValue` |
-| Error of a submitted job | {records.ERROR_BYTES:,} bytes | it is truncated |
+| Error of a submitted job | {texts.ERROR_BYTES:,} bytes | it is truncated |
 | Record of a failed job, with its traceback | {records.FAILED_RECORD_BYTES:,} bytes | the traceback loses its first lines |
 | Dependencies | {queue.EDGES_MAX:,} for jobs times dependencies in one call, unless there is one dependency. Each takes up to {gates.DEPENDENCY_OVERHEAD + gates.DIGEST_OVERHEAD} bytes and its queue's name from the size of the job | `InvalidRequest`, `InvalidValue` |
 | History of a [run](../runs.md) | {histories.CALLS_MAX:,} calls and {size(histories.HISTORY_BYTES_MAX)}. A call's name has at most {run_calls.NAME_CHARACTERS_MAX} characters | the run fails |

@@ -19,7 +19,7 @@ BOUNDED = {
     "LockManager.freed": 1024, "LockWaitQueues._since": 3 * 4096, "NodeStats._slots": 361 * 24,
     "RecentValues._known": 3 * 1024, "RequestTable._batches": 3 * 65_536, "UpdateReply.results": 65_536,
     "OpResult.error": 4 * 65_536, "PutReply.versions": 65_536, "Column._code_of": 4096,
-    "QueueManager.opened_lanes": 1024, "KnownVersions._entries": 3 * 16_384, "RecentMap._new": 2 * 20_000,
+    "JobManager.opened_lanes": 1024, "KnownVersions._entries": 3 * 16_384, "RecentMap._new": 2 * 20_000,
     "QueueHead.added": 4 * 64,  # of the four queues that every generation uses
 }  # fmt: skip
 """The containers that take longer than a run to fill, each with the number of entries that its limit allows."""

@@ -25,7 +25,8 @@ from agi.core.dht.client.api.queue_store import ClientQueueStore
 from agi.core.dht.client.queue_api import job as job_calls
 from agi.core.dht.client.queue_api import queue as calls
 from agi.core.dht.client.queue_api.map_outcomes import MapOutcomes
-from agi.core.dht.client.queues.consumer import Consumer, Delivery
+from agi.core.dht.client.queues.consumer import Consumer
+from agi.core.dht.client.queues.deliveries import Delivery
 from agi.core.dht.client.queues.isolation import CrashSuspect
 from agi.core.dht.client.queues.lease_keeper import KeptLease
 from agi.core.dht.client.queues.work_loop import WorkLoop

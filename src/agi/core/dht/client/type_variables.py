@@ -8,6 +8,8 @@ if sys.version_info >= (3, 13):
 else:
     from typing_extensions import TypeVar
 
+__all__ = ["Body", "Returned", "Returned_co", "TypeVar", "Value"]
+
 Value = TypeVar("Value", default=Any)
 Body = TypeVar("Body", default=Any)
 Returned = TypeVar("Returned", default=Any)

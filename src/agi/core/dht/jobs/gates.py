@@ -218,10 +218,6 @@ async def find_gate(store: QueueStore, keys: QueueKeys, entry: bytes) -> bytes |
     return None
 
 
-async def has_gates(store: QueueStore, keys: QueueKeys) -> bool:
-    return await store.first_key(keys.gates, f"{keys.gates}~") is not None
-
-
 def gate_pages(store: QueueStore, keys: QueueKeys, limit: int = PAGE) -> AsyncIterator[list[bytes]]:
     """Yields the entries that have gates, without reading the gates."""
     return entry_pages(store, keys.gates, limit)

@@ -10,11 +10,11 @@ import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import NamedTuple
+from typing import NamedTuple, TypeAlias
 
-from agi.core.dht.jobs.blocked import vouch_for_marks
+from agi.core.dht.jobs.blocked import count_blocked, vouch_for_marks
 from agi.core.dht.jobs.cancelled import without_cancelled
-from agi.core.dht.jobs.gates import count_failed, gate_pages, has_gates, records_of
+from agi.core.dht.jobs.gates import count_failed, gate_pages, has_open_gates, records_of
 from agi.core.dht.jobs.submitted import LaneSteps
 from agi.core.dht.protocol.registers.queues import JobsDue, QueueHead, UseGroups, head_of, pack
 from agi.core.dht.queues import admin
@@ -22,32 +22,14 @@ from agi.core.dht.queues.commands import REFRESH_WAKE_PREFIX
 from agi.core.dht.queues.entries import EntryReader, preview_of
 from agi.core.dht.queues.keys import PRIORITIES
 from agi.core.dht.queues.operations import QueueSteps
-from agi.core.dht.queues.settings import QueueSettings, settings_of
+from agi.core.dht.queues.settings import settings_of
+from agi.core.dht.queues.state import STATE_VALID_S, QueueState, has_gates
 
-STATE_VALID_S = 0.1
-"""For this long after it began to read a queue's state, a worker may take jobs by that state."""
 NEW_GATES_S = 120.0
 """For this long after a producer has announced gates, the node that reports the queue counts its blocked jobs."""
+RETRY_HORIZON_MS = 3_660_000
+"""A retry that is due later than the longest backoff counts as a scheduled job."""
 _EMPTY_HEAD = pack(QueueHead())
-
-
-class QueueState(NamedTuple):
-    """Everything that decides which job may start: the head records of the plain queue and of each lane that exists,
-    the settings, and the encoded record of queues/tickets.py. `has_head` is whether the plain head is stored. The head
-    record of the lane `unread` is that of an earlier state. The stored records of the `outdated` lanes have another
-    `running_per_group` than the settings, whereas those in `heads` are corrected."""
-
-    heads: dict[QueueSteps, QueueHead]
-    settings: QueueSettings
-    is_paused: bool = False
-    tickets: bytes | None = None
-    has_head: bool = False
-    unread: QueueSteps | None = None
-    outdated: Collection[QueueSteps] = ()
-
-    @property
-    def exists(self) -> bool:
-        return self.has_head or len(self.heads) > 1 or self.settings != QueueSettings()
 
 
 class Survey(NamedTuple):
@@ -77,6 +59,27 @@ def _sum_of_groups(lanes: list[admin.QueueStatus]) -> dict[str, admin.GroupStatu
         parts = [lane.groups[name] for lane in lanes if name in lane.groups]
         groups[name] = admin.GroupStatus(sum(each.waiting for each in parts), sum(each.running for each in parts))
     return groups
+
+
+CountBlocked: TypeAlias = Callable[[QueueSteps], Awaitable[int]]
+
+
+async def blocked_jobs(steps: QueueSteps) -> int:
+    return await count_blocked(steps.store, steps.keys, admin.COUNT_MAX)
+
+
+async def expects_jobs(steps: QueueSteps, now_ms: int) -> bool:
+    """Returns whether a job is about to enter the queue: one that a transaction has committed, that is due, or that
+    awaits a retry or its dependencies."""
+    keys = steps.keys
+    store = steps.store
+    # A job moves from its gate to the outbox of a lane, which the caller reads after the plain queue's.
+    first = await store.first_key(keys.outbox, f"{keys.outbox if keys.priority else keys.gates}~")
+    return bool(
+        (first is not None and (first.startswith(keys.outbox) or await has_open_gates(store, keys)))
+        or await steps.has_retries(f"{keys.retry}{now_ms + 1:013d}", f"{keys.retry}{now_ms + RETRY_HORIZON_MS:013d}")
+        or await store.count(keys.later, f"{keys.later}{now_ms + 1:013d}", 1)
+    )
 
 
 class Lanes:
@@ -203,7 +206,7 @@ class Lanes:
     async def survey(
         self,
         count: admin.CountStored = admin.count_stored,
-        count_blocked: admin.CountBlocked = admin.blocked_jobs,
+        count_gated: CountBlocked = blocked_jobs,
         *,
         identifies: bool = False,
     ) -> Survey:
@@ -217,7 +220,7 @@ class Lanes:
                 lanes[place], is_obstructed = await without_cancelled(steps, head, lanes[place])
                 obstructed += [steps] if is_obstructed else []
         running = [job for lane in lanes for job in lane.running]
-        blocked = await count_blocked(self.plain) if len(heads) > 1 else 0
+        blocked = await count_gated(self.plain) if len(heads) > 1 else 0
         status = admin.QueueStatus(
             waiting=sum(lane.waiting for lane in lanes),
             delayed=min(sum(lane.delayed for lane in lanes), admin.COUNT_MAX),
@@ -288,7 +291,7 @@ class Lanes:
         if is_busy(before):
             return False
         for steps in before:
-            if await admin.expects_jobs(steps, now_ms):
+            if await expects_jobs(steps, now_ms):
                 return False
         after = (await self.read()).heads  # A job may have moved into a head record before the scans reached it.
         is_same = after.keys() == before.keys() and all(
@@ -316,7 +319,7 @@ class Lanes:
     async def discard_cancelled(self) -> None:
         """Removes the cancelled jobs from the front of each lane."""
         for steps in await self.existing_lanes():
-            while isinstance(steps, LaneSteps) and await steps.discard_cancelled():
+            while await steps.discard_cancelled():
                 pass
 
     async def delete(self, close_gates: Callable[[list[bytes]], Awaitable[None]]) -> None:

@@ -26,7 +26,7 @@ from agi.core.dht.jobs.digests import Inputs, Origin
 from agi.core.dht.parts.journals import RUN_MARK
 from agi.core.dht.protocol.invariants import violated
 from agi.core.dht.queues.arguments import idempotency_key_of
-from agi.core.dht.runs.histories import History
+from agi.core.dht.queues.texts import job_name, truncate_error
 from agi.core.dht.runtime.decoders import msgpack_decoder
 
 JobState: TypeAlias = Literal["waiting", "running", "done", "failed", "cancelled"]
@@ -38,9 +38,6 @@ the same job id if it reuses an expired idempotency key."""
 ENTRY_ID_BYTES = 16
 SERIES_BYTES = 4
 """The length of the prefix that the ids of a client's jobs share, unless they have idempotency keys."""
-ERROR_BYTES = 1000
-"""A job's error is truncated to this size."""
-SHOWN_KEY_CHARACTERS = 100
 FAILED_RECORD_BYTES = 3600
 """A traceback loses its first lines if the record would exceed this size, because a full store must accept it."""
 HOLD_S = 366 * 86400.0
@@ -112,6 +109,34 @@ class Result(msgspec.Struct, array_like=True, frozen=True):
     is_bytes: bool
     value: bytes = b""
     key_suffix: str = ""
+
+
+class OpenQuestion(NamedTuple):
+    """`id` is also that of the chunk with its prompt."""
+
+    id: bytes
+    deadline_ms: int
+
+
+class History(msgspec.Struct, array_like=True, frozen=True):
+    """What a run keeps in its job's record. runs/histories.py reads and extends it.
+
+    Attributes:
+        run: a random id, which tells this run from another job with the same key.
+        seen: as in a `Gate`, for the inputs that the run had when it made its first call.
+        count, size: the number of its entries, and their bytes.
+    """
+
+    run: bytes
+    seen: tuple[int, bytes] | None = None
+    count: int = 0
+    size: int = 0
+    chunks: list[bytes] = []
+    tail: bytes = b""
+    questions: list[OpenQuestion] = []
+
+    def answerable(self, now_ms: int) -> list[OpenQuestion]:
+        return [each for each in self.questions if now_ms < each.deadline_ms]
 
 
 class JobRecord(msgspec.Struct, array_like=True, frozen=True):
@@ -418,17 +443,6 @@ def job_id_of(entry: bytes) -> str:
     return entry[:JOB_ID_BYTES].hex()
 
 
-def job_name(job_id: str, key: str) -> str:
-    """Returns how a message names a job: by its key if it has one. A long key is followed by the id.
-
-    >>> job_name("3f", ""), job_name("3f", "frame 7"), job_name("3f", "x" * 101)[-9:]
-    ('3f', "'frame 7'", "xx…' (3f)")
-    """
-    if len(key) > SHOWN_KEY_CHARACTERS:
-        return f"{key[:SHOWN_KEY_CHARACTERS] + '…'!r} ({job_id})"
-    return repr(key) if key else job_id
-
-
 def dependency_name(job: tuple[str, bytes], record: JobRecord | None, key: str = "") -> str:
     """Like `job_name`, with the job's queue."""
     queue, job_id = job
@@ -460,10 +474,6 @@ def checked_state(state: str | None) -> str | None:
     if state is not None and state not in STATES:
         raise InvalidRequest(f"state must be one of {', '.join(STATES)}; got {state!r:.40}")
     return state
-
-
-def truncate_error(error: str) -> str:
-    return error.encode(errors="replace")[:ERROR_BYTES].decode(errors="ignore")
 
 
 def _last_lines(text: str, size: int) -> str:

@@ -16,9 +16,10 @@ from agi.core.dht.protocol.registers.queues import StoredJob
 from agi.core.dht.queues.keys import QueueKeys
 from agi.core.dht.queues.outbox import OutboxEntry
 from agi.core.dht.queues.store import QueueStore
-from agi.core.dht.runs.runs import Runs
 
 _Job: TypeAlias = tuple[Dependency, JobRecord]
+ChildrenOf: TypeAlias = Callable[[JobRecords, JobRecord], Awaitable[list[Dependency]]]
+"""Returns the children that a run still waits for. It is all that this layer asks of runs."""
 AwaitCancellation: TypeAlias = Callable[[str, JobRecord], Awaitable[None]]
 """Returns once the cancellation of a job in this queue has reached the jobs that it waited for."""
 
@@ -83,7 +84,13 @@ async def prepare_retry(lanes: Lanes, job_id: str, digest: bytes) -> Retry | Non
 
 
 async def needed_first(
-    store: QueueStore, queue: str, record: JobRecord, await_cancellation: AwaitCancellation, *, dependencies: bool
+    store: QueueStore,
+    queue: str,
+    record: JobRecord,
+    children_of: ChildrenOf,
+    await_cancellation: AwaitCancellation,
+    *,
+    dependencies: bool,
 ) -> list[_Job]:
     """Returns the jobs to retry before this one: the children that it awaits, and with `dependencies` also the jobs in
     its gate, at any depth. Each comes after those that it needs, which would otherwise make it fail again."""
@@ -99,17 +106,17 @@ async def needed_first(
             stack.append(((job, stored), True))
             if stored.cancels_dependencies and (dependencies or stored.history):
                 await await_cancellation(job.queue, stored)
-            inputs = await _unsuccessful_inputs(store, job, stored, dependencies=dependencies)
+            inputs = await _unsuccessful_inputs(store, job, stored, children_of, dependencies=dependencies)
             stack += [(each, False) for each in inputs]
     return ordered[:-1]
 
 
 async def _unsuccessful_inputs(
-    store: QueueStore, job: Dependency, record: JobRecord, *, dependencies: bool
+    store: QueueStore, job: Dependency, record: JobRecord, children_of: ChildrenOf, *, dependencies: bool
 ) -> list[_Job]:
     """Raises NotFound if a child is gone, because the run would only fail again."""
     keys = QueueKeys(job.queue)
-    children = await Runs(store, keys).awaited_children(record)
+    children = await children_of(JobRecords(store, keys), record)
     digests = dict.fromkeys(children, b"")
     if dependencies and (gate := await find_gate(store, keys, record.entry)) is not None:
         digests |= gate_of(gate).inputs

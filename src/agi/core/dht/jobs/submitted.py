@@ -331,22 +331,22 @@ class LaneSteps(QueueSteps):
     """The operations on one lane: the queue of the submitted jobs of one priority.
 
     A job's record decides whether it may run, and takes the place of its completion mark (J2).
-
-    Attributes:
-        may_predict: whether the record of a new job may be predicted instead of read.
     """
 
     def __init__(self, store: QueueStore, keys: QueueKeys, attempts: int) -> None:
         super().__init__(store, keys, attempts)
         self.records = JobRecords(store, keys)
         self.predictions = Predictions()
-        self.may_predict = False
         self._discarding = asyncio.Lock()
         self._discard_counts: dict[GroupKey, int] = {}
         self._next_drop = 0.0
 
     def public_id(self, job: StoredJob) -> str:
         return job_id_of(job.id)
+
+    async def keys_of(self, jobs: list[StoredJob]) -> list[str]:
+        records = await records_of(self.store, self.keys, [job.id for job in jobs])
+        return [job.key if (record := records[job.id]) is None else record.key for job in jobs]
 
     async def _load(self, taken: InFlightJob) -> LoadedJob | None:
         if (job := await super()._load(taken)) is None:
@@ -460,9 +460,6 @@ class LaneSteps(QueueSteps):
         if record is not None and record.is_pending:
             return await super().postpone(job, delay_s)
         return await self._settle(job, record, "", 0)
-
-    async def remove_void(self, job: LoadedJob) -> None:
-        await self._remove_job(job.worker, job.claim)
 
     async def _settle(self, job: LoadedJob, record: JobRecord | None, error: str, delay_s: float) -> bool:
         """Removes, acknowledges, retries or dead-letters a job's queue entry, according to the state in its record.

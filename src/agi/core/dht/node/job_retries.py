@@ -22,6 +22,7 @@ from agi.core.dht.protocol.registers.transaction_terms import NewValue
 from agi.core.dht.protocol.wire.messages import Op
 from agi.core.dht.queues.keys import QueueKeys
 from agi.core.dht.queues.operations import QueueSteps
+from agi.core.dht.runs.runs import children_of
 
 
 class NodeRetries:
@@ -41,7 +42,9 @@ class NodeRetries:
         record = await JobRecords(self._store, QueueKeys(queue)).get(job_id)
         if not record.is_unsuccessful:
             return False
-        first = await needed_first(self._store, queue, record, self._check_cancellation_spread, dependencies=False)
+        first = await needed_first(
+            self._store, queue, record, children_of, self._check_cancellation_spread, dependencies=False
+        )
         for other in sorted({job.queue for job, _ in first} - {queue}):
             authorize(other)
         for job, needed in first:

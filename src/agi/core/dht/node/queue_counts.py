@@ -11,8 +11,9 @@ from typing import NamedTuple
 import xxhash
 from msgspec.structs import replace
 
+from agi.core.dht.jobs.lanes import blocked_jobs
 from agi.core.dht.protocol.registers.queues import QueueHead, pack
-from agi.core.dht.queues.admin import blocked_jobs, count_stored
+from agi.core.dht.queues.admin import count_stored
 from agi.core.dht.queues.operations import QueueSteps
 
 RECOUNT_S = 600.0

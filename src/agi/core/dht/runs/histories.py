@@ -12,6 +12,8 @@ from typing import Literal, NamedTuple, TypeAlias
 import msgspec
 from msgspec.structs import replace
 
+from agi.core.dht.jobs.records import History, OpenQuestion
+
 CALLS_MAX = 20_000
 HISTORY_BYTES_MAX = 64 * 1024 * 1024
 """Each start of a run reads its whole history, and repeats its calls."""
@@ -80,13 +82,6 @@ class Answer(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=1):
     outcome: Outcome
 
 
-class OpenQuestion(NamedTuple):
-    """`id` is also that of the chunk with its `Prompt`."""
-
-    id: bytes
-    deadline_ms: int
-
-
 class Prompt(NamedTuple):
     """What a question shows."""
 
@@ -94,58 +89,39 @@ class Prompt(NamedTuple):
     payload: Outcome
 
 
-class History(msgspec.Struct, array_like=True, frozen=True):
-    """The field of a job's record.
+def extended(
+    history: History, entries: Sequence[Call | Answer], new_id: Callable[[], bytes], asked: Sequence[OpenQuestion] = ()
+) -> tuple[History, dict[bytes, bytes]]:
+    """Returns the history with these entries and questions, and the chunks to store before it, by their ids."""
+    added = b"".join(map(encode, entries))
+    tail = history.tail + added
+    ids = [*history.chunks]
+    chunks = {}
+    if len(tail) > INLINE_BYTES:
+        for start in range(0, len(tail), CHUNK_BYTES):
+            if len(ids) >= FOLD:
+                index = INDEX + new_id()
+                chunks[index] = encode(ids)
+                ids = [index]
+            ids.append(DATA + new_id())
+            chunks[ids[-1]] = tail[start : start + CHUNK_BYTES]
+        tail = b""
+    closed = {each.question for each in entries if isinstance(each, Answer)}
+    questions = [*(each for each in history.questions if each.id not in closed), *asked]
+    count = history.count + len(entries)
+    return History(history.run, history.seen, count, history.size + len(added), ids, tail, questions), chunks
 
-    Attributes:
-        run: a random id, which tells this run from another job with the same key.
-        seen: as in a `Gate`, for the inputs that the run had when it made its first call.
-        count, size: the number of its entries, and their bytes.
-    """
 
-    run: bytes
-    seen: tuple[int, bytes] | None = None
-    count: int = 0
-    size: int = 0
-    chunks: list[bytes] = []
-    tail: bytes = b""
-    questions: list[OpenQuestion] = []
-
-    def answerable(self, now_ms: int) -> list[OpenQuestion]:
-        return [each for each in self.questions if now_ms < each.deadline_ms]
-
-    def extended(
-        self, entries: Sequence[Call | Answer], new_id: Callable[[], bytes], asked: Sequence[OpenQuestion] = ()
-    ) -> tuple[History, dict[bytes, bytes]]:
-        """Returns the history with these entries and questions, and the chunks to store before it, by their ids."""
-        added = b"".join(map(encode, entries))
-        tail = self.tail + added
-        ids = [*self.chunks]
-        chunks = {}
-        if len(tail) > INLINE_BYTES:
-            for start in range(0, len(tail), CHUNK_BYTES):
-                if len(ids) >= FOLD:
-                    index = INDEX + new_id()
-                    chunks[index] = encode(ids)
-                    ids = [index]
-                ids.append(DATA + new_id())
-                chunks[ids[-1]] = tail[start : start + CHUNK_BYTES]
-            tail = b""
-        closed = {each.question for each in entries if isinstance(each, Answer)}
-        questions = [*(each for each in self.questions if each.id not in closed), *asked]
-        count = self.count + len(entries)
-        return History(self.run, self.seen, count, self.size + len(added), ids, tail, questions), chunks
-
-    def calls(self, chunks: Iterable[bytes]) -> dict[str, Call]:
-        """Returns the calls by name, in the order of their first entries, given the data chunks in order."""
-        array_header = b"\xdd" + self.count.to_bytes(4)
-        entries = _decode_entries(b"".join([array_header, *chunks, self.tail]))
-        answers = {each.question: each.outcome for each in entries if isinstance(each, Answer)}
-        calls = {each.name: each for each in entries if isinstance(each, Call)}
-        for name, call in calls.items():
-            if call.kind == "ask":
-                calls[name] = replace(call, outcomes=[answers.get(call.ids[0])])
-        return calls
+def calls_in(history: History, chunks: Iterable[bytes]) -> dict[str, Call]:
+    """Returns the calls by name, in the order of their first entries, given the data chunks in order."""
+    array_header = b"\xdd" + history.count.to_bytes(4)
+    entries = _decode_entries(b"".join([array_header, *chunks, history.tail]))
+    answers = {each.question: each.outcome for each in entries if isinstance(each, Answer)}
+    calls = {each.name: each for each in entries if isinstance(each, Call)}
+    for name, call in calls.items():
+        if call.kind == "ask":
+            calls[name] = replace(call, outcomes=[answers.get(call.ids[0])])
+    return calls
 
 
 encode = msgspec.msgpack.Encoder().encode

@@ -11,20 +11,12 @@ from msgspec.structs import replace
 
 from agi.core.dht.errors import InvalidRequest, InvalidValue, StorageCorrupt
 from agi.core.dht.jobs.gates import Dependency, entry_pages
-from agi.core.dht.jobs.records import JOB_ID_BYTES, JobRecord, Result, checked_job_id, job_id_of
+from agi.core.dht.jobs.records import JOB_ID_BYTES, History, JobRecord, Result, checked_job_id, job_id_of
 from agi.core.dht.jobs.submitted import JobRecords
 from agi.core.dht.queues.keys import QueueKeys
 from agi.core.dht.queues.store import QueueStore
-from agi.core.dht.runs.histories import (
-    INDEX,
-    Answer,
-    Call,
-    CallKind,
-    History,
-    Outcome,
-    decode_index,
-    decode_prompt,
-)
+from agi.core.dht.runs import histories
+from agi.core.dht.runs.histories import INDEX, Answer, Call, CallKind, Outcome, decode_index, decode_prompt
 from agi.core.dht.runs.history_parts import chunk_key
 
 PROMPT_BYTES_MAX = 1024 * 1024
@@ -91,7 +83,7 @@ class Runs:
                 raise StorageCorrupt(f"a part of the history of job {record.name} is missing: submit it again")
             ids = decode_index(chunks.pop(0)) if ids[0].startswith(INDEX) else []
             newest_first += reversed(chunks)
-        return record.history.calls(reversed(newest_first))
+        return histories.calls_in(record.history, reversed(newest_first))
 
     async def _read(self, record: JobRecord, ids: Sequence[bytes]) -> list[bytes | None]:
         keys = [chunk_key(self._keys.record(record.job_id), each) for each in ids]
@@ -117,7 +109,7 @@ class Runs:
         while record is not None and is_wanted(record):
             old = record.history or first
             assert old is not None
-            new, chunks = old.extended(entries, self._store.new_id)
+            new, chunks = histories.extended(old, entries, self._store.new_id)
             if chunks:
                 await self._store.put(self.chunk_values(known, chunks))
             record = await self._records.update(record, partial(extended, record.history, new))
@@ -130,9 +122,6 @@ class Runs:
         """Describes a job's calls, in the order in which they were first stored."""
         calls = (await self.calls(record)).values()
         return [_described(call) for call in calls if call.has_ended or call.kind != "step"]
-
-    async def awaited_children(self, record: JobRecord) -> list[Dependency]:
-        return awaited_children(await self.calls(record))
 
     # --- questions
 
@@ -179,6 +168,11 @@ class Runs:
             return True, record
         calls = (await self.calls(record)).values()
         return any(call.ids == [entry.question] and call.outcomes == [entry.outcome] for call in calls), record
+
+
+async def children_of(records: JobRecords, record: JobRecord) -> list[Dependency]:
+    """The `ChildrenOf` that the layer of jobs is given."""
+    return awaited_children(await Runs.of(records).calls(record))
 
 
 def awaited_children(calls: Mapping[str, Call]) -> list[Dependency]:

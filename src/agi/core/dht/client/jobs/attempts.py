@@ -8,11 +8,12 @@ from functools import partial
 
 from msgspec.structs import replace
 
+from agi.core.dht.client.api.base import KeyValueClient
 from agi.core.dht.client.api.transactions import Transaction, after_commit, put_fresh, widen
 from agi.core.dht.client.jobs.input_checks import next_serial
 from agi.core.dht.client.jobs.large_results import RESULT_OUTLIVES_S, align_result_ttl
 from agi.core.dht.client.jobs.record_writes import put_record, transact_when_possible
-from agi.core.dht.client.queues.worker import QueueManager, QueueWorker
+from agi.core.dht.client.queues.worker import QueueWorker
 from agi.core.dht.errors import JobCancelled, JobLost
 from agi.core.dht.jobs.digests import Origin
 from agi.core.dht.jobs.gates import Gate, gate_of, read_permitted
@@ -25,6 +26,7 @@ class Attempt:
     """One attempt at a submitted job.
 
     Args:
+        advance_later: takes the next step of the gate of a queue's entry, in the background.
         interrupt: cancels the job's function, if `work` is running it.
 
     Attributes:
@@ -36,14 +38,16 @@ class Attempt:
 
     def __init__(
         self,
-        manager: QueueManager,
+        client: KeyValueClient,
+        advance_later: Callable[[str, bytes], None],
         worker: QueueWorker,
         steps: LaneSteps,
         job: SubmittedJob,
         interrupt: Callable[[], None],
     ) -> None:
         self.job = job
-        self._manager = manager
+        self._client = client
+        self._advance_later = advance_later
         self._worker = worker
         self._steps = steps
         self.cancelled = False
@@ -99,6 +103,11 @@ class Attempt:
     async def record(self) -> JobRecord | None:
         return await self._records.record_of_entry(self.job.stored.id)
 
+    async def is_pending(self) -> bool:
+        """Returns whether the job still has this attempt's entry, and no outcome."""
+        record = await self.record()
+        return record is not None and record.is_pending
+
     async def is_running_elsewhere(self) -> bool:
         """Returns whether another attempt at the same entry is in flight."""
         record = await self.record()
@@ -115,11 +124,11 @@ class Attempt:
         record, version = await self._records.finish(self._latest_record, result, finished)
         self.note(record)
         if record is not None and record.is_pending:
-            await transact_when_possible(self._manager.client, self._withhold_stored)
+            await transact_when_possible(self._client, self._withhold_stored)
         if record is not None and record.state == "cancelled":  # Acknowledging the job would drop its body.
             await self._steps.keep_bodies([(self.job.stored, record)])
         if record is not None and self._records.large_result_key(record):
-            self._steps.store.later(align_result_ttl(self._manager.client, self._records, record, version))
+            self._steps.store.later(align_result_ttl(self._client, self._records, record, version))
 
     async def _withhold_stored(self, tx: Transaction) -> None:
         value = await tx.get(self._key)
@@ -131,7 +140,6 @@ class Attempt:
     async def _withhold(self, tx: Transaction, old: JobRecord, finished: JobRecord) -> None:
         """Puts a doubted job behind a gate again, where its inputs confirm or refute its result (J17)."""
         keys = self._steps.keys
-        resolver = self._manager.resolver
         gate = (await self.gate()).starting_over()
         entry = self.next_entry = self.next_entry or next_entry_id(old.entry, self._steps.store.new_id())
         put_record(tx, keys, old, finished.gated_again(entry).withholding(finished))
@@ -140,7 +148,7 @@ class Attempt:
 
         async def advance() -> None:
             for each in (entry, old.entry):  # The new entry holds the inputs before the old one releases them.
-                resolver.advance_later(keys.name, each)
+                self._advance_later(keys.name, each)
 
         after_commit(tx, advance)
 

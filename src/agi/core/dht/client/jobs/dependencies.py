@@ -25,10 +25,11 @@ from agi.core.dht.client.api.transactions import Transaction, after_commit
 from agi.core.dht.client.arguments import queue_timeout_s
 from agi.core.dht.client.jobs.holds import EDGE_TTL_S, Holds, pages
 from agi.core.dht.client.jobs.large_results import align_result_ttl, delete_result
+from agi.core.dht.client.jobs.manager import JobManager
 from agi.core.dht.client.jobs.record_writes import put_record
 from agi.core.dht.client.jobs.submissions import BATCH_BYTES, BATCH_JOBS, Submitter
 from agi.core.dht.client.queues.transactions import post_commit_actions
-from agi.core.dht.client.queues.worker import POLL_S, QueueManager
+from agi.core.dht.client.queues.worker import POLL_S
 from agi.core.dht.errors import AccessDenied, DHTError, InvalidRequest, StorageFull
 from agi.core.dht.jobs.blocked import mark_blocked, marked_pages, unmark_blocked, vouch_for_marks
 from agi.core.dht.jobs.claims import do_under_claim, try_claim
@@ -70,7 +71,6 @@ from agi.core.dht.queues.additions import in_batches
 from agi.core.dht.queues.keys import QueueKeys
 from agi.core.dht.queues.operations import QueueSteps
 from agi.core.dht.queues.outbox import MovedEntry
-from agi.core.dht.runs.runs import Runs
 from agi.core.dht.runtime.tasks import all_of
 
 _log = logging.getLogger("agi.core.dht.client")
@@ -96,7 +96,7 @@ POLL_REST = 8
 class _Batches(Generic[T]):
     """Handles each queue's items in the background. The items that arrive during one batch share the next."""
 
-    def __init__(self, manager: QueueManager, handle: Callable[[str, list[T]], Awaitable[None]]) -> None:
+    def __init__(self, manager: JobManager, handle: Callable[[str, list[T]], Awaitable[None]]) -> None:
         self._manager = manager
         self._handle = handle
         self._items: dict[str, list[T]] = {}
@@ -118,7 +118,7 @@ class _Batches(Generic[T]):
 class Resolver:
     """Advances the jobs of any queue for one client. `timeout` applies to each request."""
 
-    def __init__(self, manager: QueueManager, timeout: float | None = None) -> None:
+    def __init__(self, manager: JobManager, timeout: float | None = None) -> None:
         self._manager = manager
         self._timeout = timeout
         self._due = _Batches(manager, self.advance)
@@ -441,7 +441,8 @@ class Resolver:
 
     async def cancel_children(self, keys: QueueKeys, record: JobRecord) -> None:
         """Cancels the children that a run was waiting for when it ended."""
-        await self.cancel_unheld(any_digest(await Runs(self._store, keys).awaited_children(record)))
+        children = await self._manager.children_of(JobRecords(self._store, keys), record)
+        await self.cancel_unheld(any_digest(children))
 
     async def cancel_unheld(self, inputs: Collection[tuple[Dependency, bytes]]) -> None:
         """Cancels those of some `Gate.inputs` that no job depends on, with their own dependencies (J20)."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
-from collections.abc import Awaitable, Callable, Set
+from collections.abc import Awaitable, Callable, Sequence, Set
 from functools import partial
 from typing import TypeAlias
 
@@ -13,10 +13,9 @@ from msgspec.structs import replace
 from agi.core.dht.client.api.transactions import Transaction, put_fresh, widen
 from agi.core.dht.client.arguments import queue_timeout_s
 from agi.core.dht.client.jobs.attempts import Attempt
+from agi.core.dht.client.jobs.consumer import JobDelivery
 from agi.core.dht.client.jobs.record_writes import put_record, transact_when_possible
 from agi.core.dht.client.jobs.submissions import JobOptions, Submitter
-from agi.core.dht.client.queue_api.handles import JobHandle, dependency_of, digests_of, keys_of
-from agi.core.dht.client.queues.consumer import Delivery
 from agi.core.dht.errors import InvalidRequest, JobCancelled, JobLost
 from agi.core.dht.jobs.blocked import mark_blocked
 from agi.core.dht.jobs.gates import Dependency, Gate, keys_that_fit
@@ -49,7 +48,8 @@ class Postponement:
         cls,
         submitter: Submitter,
         attempt: Attempt,
-        after: list[JobHandle],
+        after: Sequence[tuple[Dependency, bytes]],
+        keys: Sequence[str],
         children: Set[Dependency],
         delay_s: float,
         *,
@@ -58,6 +58,8 @@ class Postponement:
         """Checks the arguments. Raises InvalidRequest, InvalidValue, AccessDenied.
 
         Args:
+            after: the jobs to wait for, each with its digest.
+            keys: those of their keys that are known.
             children: the jobs in `after` that the attempt has submitted.
         """
         try:
@@ -65,7 +67,7 @@ class Postponement:
         except JobLost:  # `write` finds out why.
             old = Gate([], b"", 0)
         known = set(old.after)
-        new = [each for each in zip(map(dependency_of, after), digests_of(after), strict=True) if each[0] not in known]
+        new = [each for each in after if each[0] not in known]
         if not new and not delay_s:
             raise InvalidRequest("after has no job that this one has not waited for, so it would run again at once")
         jobs = tuple(job for job, _ in old.inputs + new)
@@ -74,7 +76,7 @@ class Postponement:
         options = JobOptions(attempt.job.record.priority, 0, delay_s, after=jobs, digests=digests, tolerated=tolerated)
         options.check_gate_size(len(attempt.job.stored.body))
         await submitter.check_access(options)
-        after_keys = keys_that_fit([*keys_of(after), *old.after_keys])
+        after_keys = keys_that_fit([*keys, *old.after_keys])
         gate = replace(options.gate(attempt.job.stored.body), added=old.added + len(new), after_keys=after_keys)
         if attempt.job.key:
             are_found = old.are_found.ljust(old.added, b"\0") + bytes(job not in children for job, _ in new)
@@ -115,7 +117,7 @@ class Postponement:
     def _awaits_each_child(self) -> bool:
         return len(self._gate.gathered) <= AWAITED_CHILDREN_MAX
 
-    async def commit(self, delivery: Delivery) -> None:
+    async def commit(self, delivery: JobDelivery) -> None:
         """Postpones the job in a transaction of its own, and removes its old entry. Raises JobLost."""
         try:
             await self._conclude(delivery, self._submitter.transact(self.write, queue_timeout_s()))
@@ -123,13 +125,13 @@ class Postponement:
             await delivery.discard()
             raise
 
-    async def commit_waits(self, delivery: Delivery, more: MoreWrites) -> None:
+    async def commit_waits(self, delivery: JobDelivery, more: MoreWrites) -> None:
         """Like `commit`, but outlasts outages, and keeps the old entry if it raises JobLost."""
         await self._conclude(
             delivery, transact_when_possible(self._submitter.manager.client, partial(self.write, more=more))
         )
 
-    async def _conclude(self, delivery: Delivery, transaction: Awaitable[None]) -> None:
+    async def _conclude(self, delivery: JobDelivery, transaction: Awaitable[None]) -> None:
         try:
             await transaction
         except JobCancelled:

@@ -19,7 +19,14 @@ async def retry(submitter: Submitter, job_id: str, digest: bytes, *, dependencie
     record = await JobRecords(submitter.store, keys).get(job_id)
     if not record.is_unsuccessful or record.differs_from(digest):
         return False
-    first = await needed_first(submitter.store, keys.name, record, spread_cancellation, dependencies=dependencies)
+    first = await needed_first(
+        submitter.store,
+        keys.name,
+        record,
+        submitter.manager.children_of,
+        spread_cancellation,
+        dependencies=dependencies,
+    )
     for job, needed in first:
         await submitter.of_queue(job.queue).retry(needed.job_id, needed.digest)
     return await submitter.retry(job_id, digest)

@@ -25,9 +25,10 @@ from agi.core.dht.client.jobs.holds import pages
 from agi.core.dht.client.jobs.input_checks import InputCheck, next_serial
 from agi.core.dht.client.jobs.keyed import Comparison, IfChanged, Verdict
 from agi.core.dht.client.jobs.large_results import delete_result
+from agi.core.dht.client.jobs.manager import JobManager
 from agi.core.dht.client.jobs.record_writes import put_record, transact_until_known
 from agi.core.dht.client.queues.transactions import post_commit_actions
-from agi.core.dht.client.queues.worker import POLL_S, QueueManager
+from agi.core.dht.client.queues.worker import POLL_S
 from agi.core.dht.errors import InvalidValue, OutcomeUnknown, StorageFull, Unavailable
 from agi.core.dht.jobs.digests import Inputs
 from agi.core.dht.jobs.gates import (
@@ -127,7 +128,7 @@ class Submitter:
         store: makes the requests before the transactions, with that timeout.
     """
 
-    def __init__(self, manager: QueueManager, lanes: Lanes, timeout: float | None = None) -> None:
+    def __init__(self, manager: JobManager, lanes: Lanes, timeout: float | None = None) -> None:
         self.manager = manager
         self.lanes = lanes
         self.timeout = timeout

@@ -33,10 +33,11 @@ from agi.core.dht.errors import (
 )
 from agi.core.dht.jobs.awaited import AwaitedJob, AwaitedJobs
 from agi.core.dht.jobs.gates import Dependency, find_gate, gate_of, keys_that_fit, read_dependencies
-from agi.core.dht.jobs.records import BLOCKED, NEW, JobRecord, JobState, Result, Run, job_name
+from agi.core.dht.jobs.records import BLOCKED, NEW, JobRecord, JobState, Result, Run
 from agi.core.dht.jobs.submitted import JobRecords
 from agi.core.dht.queues.arguments import timeout_of
 from agi.core.dht.queues.store import QueueStore
+from agi.core.dht.queues.texts import job_name
 from agi.core.dht.runs.runs import Runs, RunStep, StoredQuestion
 from agi.core.dht.runtime.loop_affinity import Unsendable
 from agi.core.dht.runtime.pickles import loads_older_pickles

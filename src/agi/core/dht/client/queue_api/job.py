@@ -21,11 +21,20 @@ from agi.core.dht.client.api.transactions import (
     read_committed,
 )
 from agi.core.dht.client.codecs import Codec
+from agi.core.dht.client.jobs.consumer import JobConsumer, JobDelivery
 from agi.core.dht.client.jobs.postponing import Postponement
 from agi.core.dht.client.jobs.results import JobCodecs, encode_progress
 from agi.core.dht.client.jobs.submissions import Submitter
-from agi.core.dht.client.queue_api.handles import JobHandle, as_input, checked_after, dependency_of, is_submitted_after
-from agi.core.dht.client.queues.consumer import Consumer, Delivery, outcome_of
+from agi.core.dht.client.queue_api.handles import (
+    JobHandle,
+    as_input,
+    checked_after,
+    dependency_of,
+    digests_of,
+    is_submitted_after,
+    keys_of,
+)
+from agi.core.dht.client.queues.deliveries import outcome_of
 from agi.core.dht.client.queues.descriptions import DescribedFailure
 from agi.core.dht.client.queues.failures import note_traceback
 from agi.core.dht.client.queues.transactions import post_commit_actions
@@ -67,7 +76,7 @@ class Job(Unsendable, Generic[Body, Returned]):
 
     _instead = "a job cannot be copied or sent to another process: send its body, and finish it here"
 
-    def __init__(self, consumer: Consumer, delivery: Delivery) -> None:
+    def __init__(self, consumer: JobConsumer, delivery: JobDelivery) -> None:
         job = delivery.job
         self.id = job.id
         self.key = job.key
@@ -216,11 +225,14 @@ class Job(Unsendable, Generic[Body, Returned]):
         if tx is not None and not belongs_to(tx, manager.core):
             raise InvalidRequest("postpone(after=) must not be called in another client's transaction")
         self._check_unfinished()
-        submitter = Submitter(manager, self._consumer.view.lanes)
+        submitter = Submitter(manager, self._consumer.lanes)
         attempt = delivery.attempt
         given = checked_after(after)
         children = {dependency_of(each) for each in given if is_submitted_after(each, attempt.serial)}
-        postponement = await Postponement.of(submitter, attempt, given, children, delay_s, any_outcome=any_outcome)
+        jobs = [*zip(map(dependency_of, given), digests_of(given), strict=True)]
+        postponement = await Postponement.of(
+            submitter, attempt, jobs, keys_of(given), children, delay_s, any_outcome=any_outcome
+        )
 
         async def end() -> None:
             await postponement.advance()
@@ -339,7 +351,7 @@ class _LoopCaller:
     check_function = staticmethod(check_callable)
     invoke = staticmethod(invoke_from_loop)
 
-    def __init__(self, consumer: Consumer) -> None:
+    def __init__(self, consumer: JobConsumer) -> None:
         self._consumer = consumer
 
     async def on_loop(self, coroutine: Coroutine[Any, Any, T]) -> T:
@@ -351,9 +363,9 @@ class _LoopCaller:
         return _target_of(queue, self._consumer)
 
 
-def _target_of(queue: object, own: Consumer) -> tuple[str, JobCodecs]:
+def _target_of(queue: object, own: JobConsumer) -> tuple[str, JobCodecs]:
     consumer = getattr(queue, "_consumer", None)  # `Queue` is defined above this module.
-    if not isinstance(consumer, Consumer) or consumer.manager is not own.manager:
+    if not isinstance(consumer, JobConsumer) or consumer.manager is not own.manager:
         raise InvalidRequest(f"gather() takes a queue of the client that runs the job; got {queue!r:.40}")
     return consumer.steps.keys.name, consumer.codecs
 
@@ -374,7 +386,7 @@ async def forget_failed_calls(job: Job, handled: BaseException | None, final: De
         await delivery.run.forget(handled, final)
 
 
-def delivery_of(job: Job) -> Delivery:
+def delivery_of(job: Job) -> JobDelivery:
     return job._delivery
 
 

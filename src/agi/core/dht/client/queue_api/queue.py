@@ -25,7 +25,9 @@ from agi.core.dht.client.api.queue_store import ClientQueueStore
 from agi.core.dht.client.api.transactions import Transaction, belongs_to, client_of, enclosing_transaction
 from agi.core.dht.client.arguments import queue_timeout_s
 from agi.core.dht.client.codecs import Codec
+from agi.core.dht.client.jobs.consumer import JobConsumer, JobDelivery
 from agi.core.dht.client.jobs.keyed import IfChanged
+from agi.core.dht.client.jobs.manager import JobManager
 from agi.core.dht.client.jobs.periodic import StoredQueueSettings, new_schedule
 from agi.core.dht.client.jobs.pruning import prune
 from agi.core.dht.client.jobs.resubmitting import resubmitting_users
@@ -38,11 +40,11 @@ from agi.core.dht.client.queue_api.job import Job
 from agi.core.dht.client.queue_api.map_jobs import MapJobs
 from agi.core.dht.client.queue_api.mapping import MapWindow, inputs_of
 from agi.core.dht.client.queue_api.options import checked_keys, job_options
-from agi.core.dht.client.queues.consumer import GATE_POLL_WAIT_S, Consumer, Delivery
+from agi.core.dht.client.queues.consumer import GATE_POLL_WAIT_S
 from agi.core.dht.client.queues.signals import is_terminating, stopped_by_sigterm
 from agi.core.dht.client.queues.transactions import post_commit_actions
 from agi.core.dht.client.queues.work_loop import CHECK_FIRST_S, CHECK_MAX_S, WorkLoop, check_job_function
-from agi.core.dht.client.queues.worker import POLL_S, QueueManager
+from agi.core.dht.client.queues.worker import POLL_S
 from agi.core.dht.client.type_variables import Body, Returned, Returned_co
 from agi.core.dht.errors import InvalidKey, InvalidRequest, InvalidTTL, NotFound, OutcomeUnknown, TimedOut
 from agi.core.dht.jobs import backup
@@ -92,8 +94,8 @@ OVERTIME_S = 0.25
 SILENT_OVERTIME_S = 2.0
 """How long after its timeout a call ends if the cluster is unreachable, and if it is merely silent."""
 
-_current_job: ContextVar[tuple[Queue, Delivery] | None] = ContextVar("the running job", default=None)
-_calling_job: ContextVar[Delivery | None] = ContextVar("the job that makes a call", default=None)
+_current_job: ContextVar[tuple[Queue, JobDelivery] | None] = ContextVar("the running job", default=None)
+_calling_job: ContextVar[JobDelivery | None] = ContextVar("the job that makes a call", default=None)
 """The same job, except in a signal handler that interrupts it. A blocking job's thread has only this variable."""
 hide_from_handlers(_calling_job)
 
@@ -110,7 +112,7 @@ class Queue(Unsendable, Generic[Body, Returned]):
     _instead = "a queue cannot be copied or sent to another process: call queue() on a client in that process"
 
     def __init__(
-        self, manager: QueueManager, name: str, *, lease: float | timedelta, tries: int, codecs: JobCodecs
+        self, manager: JobManager, name: str, *, lease: float | timedelta, tries: int, codecs: JobCodecs
     ) -> None:
         lease_s = in_seconds(lease)
         count = whole_number(tries)
@@ -128,7 +130,7 @@ class Queue(Unsendable, Generic[Body, Returned]):
         self._adding = self._steps(queue_timeout_s())
         self._patient = ClientQueueStore(manager.client, math.inf, manager.later, manager.traffic)
         self._working = QueueSteps(self._patient, self._keys, count)
-        self._consumer = Consumer(manager, self._working, lease_s, lambda names: self._settings.tick(names), codecs)
+        self._consumer = JobConsumer(manager, self._working, lease_s, lambda names: self._settings.tick(names), codecs)
         self._lanes = Lanes(self._adding, manager.prepare)
         self._loops: list[WorkLoop] = []
         self._stopped = False
@@ -570,7 +572,7 @@ class Queue(Unsendable, Generic[Body, Returned]):
             raise InvalidRequest(f"progress must be a function; got {progress!r:.40}")
         seconds = timeout_of(timeout)
         clock = self._manager.core.clock
-        lanes = self._consumer.view.lanes
+        lanes = self._consumer.lanes
         began = clock.monotonic()
         until = began + seconds
         report_at = 0.0
@@ -740,12 +742,14 @@ class Queue(Unsendable, Generic[Body, Returned]):
         if limit_s == 0:
             raise InvalidRequest("time_limit must be positive, or None for no limit; got 0")
 
-        def run(delivery: Delivery) -> Awaitable[object]:
+        def run(delivery: JobDelivery) -> Awaitable[object]:
             _current_job.set((self, delivery))  # Each job has a task, and so a context, of its own.
             attribute_calls_to(delivery)
             return function(self._codecs.decode_body(delivery.job.stored.body))
 
-        loop = WorkLoop(self._consumer, run, count, idle_s, limit_s, seconds_of("grace", grace))
+        loop = WorkLoop(
+            self._consumer, self._codecs.encode_result, run, count, idle_s, limit_s, seconds_of("grace", grace)
+        )
         self._loops.append(loop)
         try:
             if self._stopped:
@@ -806,7 +810,7 @@ class Queue(Unsendable, Generic[Body, Returned]):
             f"queue {self.name!r} gave no answer within {seconds + OUTAGE_S:g} s: the cluster is unavailable"
         )
 
-    async def _take_and_start(self, seconds: float) -> Delivery | None:
+    async def _take_and_start(self, seconds: float) -> JobDelivery | None:
         clock = self._manager.core.clock
         consumer = self._consumer
         until = clock.monotonic() + seconds
@@ -836,7 +840,7 @@ def map_window(
     return MapWindow(jobs, count, timeout_of(timeout))
 
 
-def attribute_calls_to(delivery: Delivery) -> None:
+def attribute_calls_to(delivery: JobDelivery) -> None:
     """Marks the current context as running a job's function, so that `stop` knows its caller (Q15)."""
     wrap_handlers()
     _calling_job.set(delivery)
@@ -856,7 +860,7 @@ def group_for(queue: Queue, group: object) -> str:
     return caller.job.stored.group
 
 
-def calling_job() -> Delivery | None:
+def calling_job() -> JobDelivery | None:
     """Returns the job whose function is making this call."""
     return _calling_job.get()
 
@@ -897,7 +901,7 @@ async def restore_head(queue: Queue, dumped: bytes, priority: str = "") -> int:
 class QueueCalls(CallGroup):
     """The job queue methods of `DHTClient`."""
 
-    _queues: QueueManager
+    _queues: JobManager
 
     @overload
     def queue(
@@ -991,5 +995,5 @@ class QueueCalls(CallGroup):
         return await queue_names(store, prefix)
 
 
-def manager_of(client: QueueCalls) -> QueueManager:
+def manager_of(client: QueueCalls) -> JobManager:
     return client._queues

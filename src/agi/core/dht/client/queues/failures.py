@@ -15,7 +15,7 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import replace
 
-from agi.core.dht.client.queues.consumer import Delivery
+from agi.core.dht.client.queues.deliveries import Delivery
 from agi.core.dht.client.queues.descriptions import DescribedFailure
 from agi.core.dht.errors import DHTError, JobLost
 from agi.core.dht.queues.operations import EXCUSED_FAILURES_MAX

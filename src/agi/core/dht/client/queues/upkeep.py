@@ -10,11 +10,9 @@ from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from typing import TypeAlias
 
-from agi.core.dht.client.jobs.attempts import Attempt, interrupt_cancelled
 from agi.core.dht.client.queues.view import QueueView
-from agi.core.dht.client.queues.worker import POLL_S, QueueManager, QueueWorker
+from agi.core.dht.client.queues.worker import POLL_S, AttemptSteps, QueueManager, QueueWorker
 from agi.core.dht.errors import DHTError
-from agi.core.dht.jobs.submitted import JobRecords
 from agi.core.dht.runtime.retry import is_transient
 
 _log = logging.getLogger("agi.core.dht.client")
@@ -41,17 +39,17 @@ class WorkerMaintenance:
         self._manager = manager
         self._view = view
         self._tick = tick
-        self._attempts: dict[Attempt, None] = {}
+        self._attempts: dict[AttemptSteps, QueueWorker] = {}
         self._pauses: dict[QueueWorker, asyncio.Timeout] = {}
         self._ticking = asyncio.Lock()
         self._ticked_ms = -math.inf
         self._retry_ms: dict[str, float] = {}
         """The schedules whose last tick has failed, each with the time of the next try."""
 
-    def follow(self, worker: QueueWorker, attempt: Attempt) -> None:
+    def follow(self, worker: QueueWorker, number: int, attempt: AttemptSteps) -> None:
         """Watches for the cancellation of a job for as long as the worker has it."""
-        self._attempts[attempt] = None
-        worker.on_release(attempt.job.claim.number, partial(self._attempts.pop, attempt, None))
+        self._attempts[attempt] = worker
+        worker.on_release(number, partial(self._attempts.pop, attempt, None))
         self._wake_within(worker, CANCEL_POLL_S)
 
     async def handle_ticks(self, worker: QueueWorker) -> None:
@@ -82,7 +80,7 @@ class WorkerMaintenance:
         try:
             await self._run(worker)
         finally:  # A worker that has lost its lease releases no job.
-            for attempt in [each for each in self._attempts if each.job.worker == worker.name]:
+            for attempt in [each for each, owner in self._attempts.items() if owner is worker]:
                 del self._attempts[attempt]
 
     async def _run(self, worker: QueueWorker) -> None:
@@ -96,7 +94,7 @@ class WorkerMaintenance:
             try:
                 if is_noticed or is_due or view.age_s > 1.5 * POLL_S:  # An idle worker's polls keep the view fresh.
                     await view.read()
-                await interrupt_cancelled(JobRecords(plain.store, plain.keys), self._attempts)
+                await self._manager.interrupt_cancelled(plain, self._attempts)
             except DHTError as error:  # The error is permanent, so this worker's next call raises it too.
                 _log.info("a worker cannot read its queue: %s", error)
                 await asyncio.sleep(POLL_S)

@@ -10,15 +10,15 @@ import logging
 import threading
 from collections.abc import Awaitable, Callable
 from pickle import PicklingError
+from typing import TypeAlias
 
-from agi.core.dht.client.jobs.results import JobCodecs
 from agi.core.dht.client.queues.consumables import may_be_consumed
-from agi.core.dht.client.queues.consumer import Consumer, Delivery, outcome_of
+from agi.core.dht.client.queues.consumer import Consumer
+from agi.core.dht.client.queues.deliveries import Delivery, outcome_of
 from agi.core.dht.client.queues.descriptions import DescribedFailure, log_failure
 from agi.core.dht.client.queues.failures import FailureRecorder, note_traceback
 from agi.core.dht.client.queues.isolation import SUSPECT_CRASHES, CrashSuspect, WorkCall
 from agi.core.dht.errors import InvalidRequest, InvalidValue, JobLost
-from agi.core.dht.jobs.records import Result
 from agi.core.dht.runtime.backoff import Backoff
 from agi.core.dht.runtime.tasks import CANCEL_INTERVAL_S, cancel_all, resolve
 
@@ -37,6 +37,11 @@ ISOLATION_POLL_S = 0.02
 REFUSED_S = 1.0
 """The pause after this process has handed back a suspect (client/queues/isolation.py) that it cannot run now. An older
 node delivers the same job again."""
+
+Encode: TypeAlias = Callable[[object], object]
+"""Turns what a function returns into the result that its attempt stores."""
+NO_RESULT = object()
+"""The result of a job from `add`, which stores none."""
 
 
 class WrongFunctionKind(InvalidRequest):
@@ -64,6 +69,7 @@ class WorkLoop:
     def __init__(
         self,
         consumer: Consumer,
+        encode: Encode,
         function: Callable[[Delivery], Awaitable[object]],
         concurrency: int,
         idle_s: float | None,
@@ -72,6 +78,7 @@ class WorkLoop:
     ) -> None:
         self.stopping = False
         self._consumer = consumer
+        self._encode = encode
         self._function = function
         self._idle_s = idle_s
         self._time_limit_s = time_limit_s
@@ -360,7 +367,7 @@ class WorkLoop:
         value = await running
         for pause_s in ENCODING_PAUSES_S:
             with contextlib.suppress(EncodeAgain):
-                delivery.result = result_to_store(delivery, value, self._consumer.codecs, may_retry=pause_s > 0)
+                delivery.result = result_to_store(delivery, value, self._encode, may_retry=pause_s > 0)
                 break
             await asyncio.sleep(pause_s)
         if delivery.abandoned:  # The function has swallowed its cancellation.
@@ -385,7 +392,7 @@ class EncodeAgain(Exception):  # control flow, not an error
     """A result's codec has failed for a reason that may pass, such as an outage of a store that it uses."""
 
 
-def result_to_store(delivery: Delivery, value: object, codecs: JobCodecs, *, may_retry: bool) -> Result | None:
+def result_to_store(delivery: Delivery, value: object, encode: Encode, *, may_retry: bool) -> object:
     """Encodes a job's return value. Returns None if its attempt has ended. Raises DescribedFailure, and EncodeAgain if
     it `may_retry`."""
     job = delivery.job
@@ -396,7 +403,7 @@ def result_to_store(delivery: Delivery, value: object, codecs: JobCodecs, *, may
             _log.warning("the job %s was finished by done() or fail(), so its return value is not stored", job.name)
         return None
     try:
-        return Result(False) if delivery.attempt is None else codecs.encode_result(value)
+        return NO_RESULT if delivery.attempt is None else encode(value)
     except Exception as error:
         may_pass = not isinstance(error, _VALUE_ERRORS)
         if may_pass and may_be_consumed(value):  # Only running the job again gives the whole result.

@@ -20,8 +20,9 @@ from agi.core.dht.client.jobs.results import JobCodecs, decode_result, encode_re
 from agi.core.dht.client.queues.descriptions import describe
 from agi.core.dht.client.runs.runner import Runner
 from agi.core.dht.errors import InvalidRequest
-from agi.core.dht.jobs.records import Result, truncate_error
+from agi.core.dht.jobs.records import Result
 from agi.core.dht.queues.arguments import DELAY_S_MAX, seconds_of
+from agi.core.dht.queues.texts import truncate_error
 from agi.core.dht.runs.histories import Call, Outcome
 from agi.core.dht.runs.runs import checked_prompt, outcome_of, result_of
 from agi.core.dht.runtime.native_threads import NativeExecutor

@@ -18,22 +18,23 @@ from msgspec.structs import replace
 
 from agi.core.dht.client.api.features import require
 from agi.core.dht.client.api.transactions import Transaction, is_inside, put_fresh
+from agi.core.dht.client.jobs.consumer import JobConsumer, JobDelivery
 from agi.core.dht.client.jobs.postponing import Postponement
 from agi.core.dht.client.jobs.results import KeyedBody
 from agi.core.dht.client.jobs.submissions import JobOptions, Submitter
-from agi.core.dht.client.queues.consumer import Consumer, Delivery, outcome_of
+from agi.core.dht.client.queues.deliveries import outcome_of
 from agi.core.dht.client.queues.descriptions import DescribedFailure, log_failure
 from agi.core.dht.client.queues.worker import POLL_S
 from agi.core.dht.client.runs.run_failures import RunFailures
 from agi.core.dht.errors import DHTError, InvalidRequest, JobCancelled, JobFailed, JobLost, NotFound, StepFailed
 from agi.core.dht.jobs.digests import digest_of_list
 from agi.core.dht.jobs.origins import seen_of, with_circumstance
-from agi.core.dht.jobs.records import JOB_ID_BYTES, JobRecord, Result, dependency_name
+from agi.core.dht.jobs.records import JOB_ID_BYTES, History, JobRecord, OpenQuestion, Result, dependency_name
 from agi.core.dht.jobs.submitted import JobRecords, run_of
 from agi.core.dht.protocol.features import RUNS
 from agi.core.dht.queues.keys import QueueKeys
 from agi.core.dht.runs import histories, runs
-from agi.core.dht.runs.histories import DATA, Answer, Call, CallKind, History, OpenQuestion, Outcome, Prompt
+from agi.core.dht.runs.histories import DATA, Answer, Call, CallKind, Outcome, Prompt
 
 SETTLE_S = 0.002
 """How long a wait leaves the function's other tasks to begin their own calls."""
@@ -56,14 +57,14 @@ class Runner:
         is_blocking: whether the job's function runs in a thread, which cannot be cancelled. Its calls then raise.
     """
 
-    def __init__(self, consumer: Consumer, delivery: Delivery, *, is_blocking: bool) -> None:
+    def __init__(self, consumer: JobConsumer, delivery: JobDelivery, *, is_blocking: bool) -> None:
         assert delivery.attempt is not None
         self._manager = consumer.manager
         self._delivery = delivery
         self._is_blocking = is_blocking
         self._attempt = attempt = delivery.attempt
         self._store = delivery.steps.store
-        self._submitter = Submitter(consumer.manager, consumer.view.lanes)
+        self._submitter = Submitter(consumer.manager, consumer.lanes)
         self._runs = runs.Runs(self._store, delivery.steps.keys)
         self._first = attempt.latest
         """The record that the attempt has started with."""
@@ -403,7 +404,7 @@ class Runner:
             if not self._owns(record):
                 raise self._lost()
             entries = [*self._unsaved.values(), *begun.values()]
-            history, chunks = (record.history or self._history).extended(entries, self._store.new_id, asked)
+            history, chunks = histories.extended(record.history or self._history, entries, self._store.new_id, asked)
             self._put_chunks(tx, chunks)
             for wait in waits:
                 if wait.write is not None:

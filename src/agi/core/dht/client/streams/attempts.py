@@ -5,14 +5,14 @@ from __future__ import annotations
 import asyncio
 
 from agi.core.dht.client.core.base import ClientCore
-from agi.core.dht.client.queues.consumer import Delivery
+from agi.core.dht.client.jobs.consumer import JobDelivery
 from agi.core.dht.errors import AccessDenied
 from agi.core.dht.jobs.records import record_of
 from agi.core.dht.jobs.submitted import run_of
 from agi.core.dht.protocol.formats.record import HEADER
 
 
-async def is_superseded(delivery: Delivery, core: ClientCore, timeout: float) -> bool:
+async def is_superseded(delivery: JobDelivery, core: ClientCore, timeout: float) -> bool:
     """Returns whether a later attempt of this job may have started.
 
     It reads the job's record with the stream's client, because the job's client may have another event loop, which the

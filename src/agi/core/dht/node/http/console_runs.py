@@ -8,12 +8,12 @@ from dataclasses import replace
 from typing import Any, NamedTuple, TypeVar
 
 from agi.core.dht.jobs.gates import Dependency, read_permitted
-from agi.core.dht.jobs.records import ERROR_BYTES, JobRecord, checked_job_id
+from agi.core.dht.jobs.records import History, JobRecord, checked_job_id
 from agi.core.dht.node.http.console_job import NAME_CHARACTERS
 from agi.core.dht.node.http.console_jobs import Row
 from agi.core.dht.node.http.console_values import shortened
 from agi.core.dht.node.http.console_viewer import Viewer
-from agi.core.dht.runs.histories import History
+from agi.core.dht.queues.texts import ERROR_BYTES
 from agi.core.dht.runs.runs import Runs, RunStep
 
 T = TypeVar("T")
