@@ -15,7 +15,8 @@ from agi.core.dht.client.api.locks import semaphores
 from agi.core.dht.client.batching import batch, flow_control
 from agi.core.dht.client.core import read_modify_write
 from agi.core.dht.client.jobs import periodic, results, submissions
-from agi.core.dht.client.queue_api import queue
+from agi.core.dht.client.queue_api import base as queue_base
+from agi.core.dht.client.queue_api import submitting, working
 from agi.core.dht.client.queues import worker
 from agi.core.dht.client.runs import runner as run_calls
 from agi.core.dht.client.streams import events as stream_events
@@ -150,14 +151,14 @@ A queue can be of any length. Each is coordinated through one key, so use severa
 | Size of a progress report | {size(results.PROGRESS_BYTES_MAX)} as MessagePack | `InvalidValue` |
 | Error of a submitted job | {texts.ERROR_BYTES:,} bytes | it is truncated |
 | Record of a failed job, with its traceback | {records.FAILED_RECORD_BYTES:,} bytes | the traceback loses its first lines |
-| Dependencies | {queue.EDGES_MAX:,} for jobs times dependencies in one call, unless there is one dependency. Each takes up to {gates.DEPENDENCY_OVERHEAD + gates.DIGEST_OVERHEAD} bytes and its queue's name from the size of the job | `InvalidRequest`, `InvalidValue` |
+| Dependencies | {submitting.EDGES_MAX:,} for jobs times dependencies in one call, unless there is one dependency. Each takes up to {gates.DEPENDENCY_OVERHEAD + gates.DIGEST_OVERHEAD} bytes and its queue's name from the size of the job | `InvalidRequest`, `InvalidValue` |
 | History of a [run](../runs.md) | {histories.CALLS_MAX:,} calls and {size(histories.HISTORY_BYTES_MAX)}. A call's name has at most {run_calls.NAME_CHARACTERS_MAX} characters | the run fails |
 | Open questions of a run | {histories.QUESTIONS_MAX}. A payload or an answer has at most {size(runs.PROMPT_BYTES_MAX)} | the run fails, or `answer` raises `InvalidValue` |
 | Time for which a result is kept for its dependents | {records.HOLD_S / 86400:g} days | it expires after its `result_ttl`, and they fail |
 | Priorities | {", ".join(f"`{name}`" for name in queue_keys.PRIORITIES)} | `InvalidRequest` |
 | `delay` and `result_ttl` | {arguments.DELAY_S_MAX / DAY_S:g} days | `InvalidRequest`; `InvalidTTL` for `result_ttl` |
-| `lease` | {queue.LEASE_S_MIN:g} s to {locks.LEASE_MS_MAX // HOUR_MS} hours | `InvalidTTL` |
-| `concurrency` of a worker | {queue.CONCURRENCY_MAX:,} | `InvalidRequest` |
+| `lease` | {queue_base.LEASE_S_MIN:g} s to {locks.LEASE_MS_MAX // HOUR_MS} hours | `InvalidTTL` |
+| `concurrency` of a worker | {working.CONCURRENCY_MAX:,} | `InvalidRequest` |
 | `set_limits` | **In practice** a queue with a rate limit starts 500 to 900 jobs a second. Hard limit: {arguments.RUNNING_MAX:,} running jobs; from one start a day to {arguments.PER_SECOND_MAX:,} a second | `InvalidRequest` |
 | Length of a group's name | {arguments.GROUP_BYTES_MAX} bytes | `InvalidRequest` |
 | [Groups](api.md#groups-of-jobs) with waiting or running jobs | {queue_groups.GROUPS_MAX} per queue and priority | further groups share {queue_groups.SHARED_LISTS} lists, each with the share and the limit of one group |

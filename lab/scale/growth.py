@@ -23,7 +23,7 @@ from typing import Any, NamedTuple
 from unittest.mock import patch
 
 from agi.core.dht.client import Collection, DHTClient, Job, NewItem, Queue, Transaction
-from agi.core.dht.client.queue_api.queue import manager_of
+from agi.core.dht.client.queue_api.calls import manager_of
 from agi.core.dht.protocol.wire.messages import Message, Scan
 from agi.core.dht.ring import Ring
 from agi.core.dht.testing import quiet_logs, run_simulation

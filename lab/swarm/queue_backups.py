@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection
 
 from agi.core.dht.client import Queue
-from agi.core.dht.client.queue_api.queue import restore_head
+from agi.core.dht.client.queue_api.restoring import restore_head
 from agi.core.dht.queues import admin
 from agi.core.dht.queues.keys import QueueKeys
 from lab.swarm.caller import Caller

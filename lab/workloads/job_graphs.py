@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any, NamedTuple, cast
 
 from agi.core.dht.client import DHTClient, JobHandle, Queue
-from agi.core.dht.client.queue_api.queue import manager_of
+from agi.core.dht.client.queue_api.calls import manager_of
 from agi.core.dht.errors import JobLost, NotFound
 from agi.core.dht.jobs.records import job_id_for_key, record_of
 from agi.core.dht.queues.store import QueueStore

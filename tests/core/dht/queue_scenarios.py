@@ -14,7 +14,7 @@ from cluster import WAIT_S, Cluster, ThreadedCluster
 from still_time import StillLoop
 
 from agi.core.dht import DHTClient, Queue, TimedOut, Transaction
-from agi.core.dht.client.queue_api.queue import restore_head
+from agi.core.dht.client.queue_api.restoring import restore_head
 from agi.core.dht.client.queues import failures
 from agi.core.dht.queues.leases import new_lease
 

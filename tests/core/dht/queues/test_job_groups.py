@@ -11,7 +11,7 @@ from cluster import Cluster
 from queue_crashes import cut_off, in_virtual_time
 
 from agi.core.dht import GroupStatus, InvalidRequest, QueueLimits, SyncDHTClient
-from agi.core.dht.client.queue_api.queue import restore_head
+from agi.core.dht.client.queue_api.restoring import restore_head
 from agi.core.dht.protocol.registers import queue_groups
 from agi.core.dht.queues.commands import CommandSteps
 

@@ -14,7 +14,7 @@ from queue_scenarios import fail_next, run_all
 from queues.queue_races_support import now, slowly
 
 from agi.core.dht import InvalidKey, OutcomeUnknown, Transaction, Unavailable
-from agi.core.dht.client.queue_api.queue import restore_head
+from agi.core.dht.client.queue_api.restoring import restore_head
 from agi.core.dht.node.queue_store import NodeQueueStore
 from agi.core.dht.queues import additions, admin, operations, outbox, sweeps
 from agi.core.dht.queues import keys as queue_keys

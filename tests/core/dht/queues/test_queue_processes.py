@@ -16,7 +16,7 @@ from cluster import Cluster, ThreadedCluster
 from waiting import HANG_S
 
 from agi.core.dht import SyncDHTClient
-from agi.core.dht.client.queue_api.queue import restore_head
+from agi.core.dht.client.queue_api.restoring import restore_head
 from agi.core.dht.protocol.registers.queues import QueueHead
 from agi.core.dht.protocol.registers.queues import pack as pack_head
 from agi.core.dht.protocol.roles import Role, RoleCommand, pack

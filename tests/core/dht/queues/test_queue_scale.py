@@ -19,7 +19,7 @@ from queues.queue_lifecycle_support import poll
 
 from agi.core.dht import OutcomeUnknown, Unavailable
 from agi.core.dht.client.api.queue_store import ClientQueueStore
-from agi.core.dht.client.queue_api.queue import manager_of
+from agi.core.dht.client.queue_api.calls import manager_of
 from agi.core.dht.client.queues import lease_keeper_process as keeping
 from agi.core.dht.client.queues.consumer import Consumer
 from agi.core.dht.client.queues.lease_keeper import KeptLease

@@ -22,8 +22,8 @@ from cluster import Cluster
 from queue_model import do_all_jobs
 
 from agi.core.dht.client.api.queue_store import ClientQueueStore
+from agi.core.dht.client.queue_api import adding as calls
 from agi.core.dht.client.queue_api import job as job_calls
-from agi.core.dht.client.queue_api import queue as calls
 from agi.core.dht.client.queue_api.map_outcomes import MapOutcomes
 from agi.core.dht.client.queues.consumer import Consumer
 from agi.core.dht.client.queues.deliveries import Delivery

@@ -16,7 +16,8 @@ from agi.core.dht.client.queues import consumer, view
 from agi.core.dht.client.queues.admission import Admission, _Retry
 from agi.core.dht.client.queues.upkeep import WorkerMaintenance
 from agi.core.dht.client.queues.worker import QueueManager
-from agi.core.dht.jobs.submitted import JobRecords, LaneSteps
+from agi.core.dht.jobs.lane_steps import LaneSteps
+from agi.core.dht.jobs.submitted import JobRecords
 from agi.core.dht.protocol.registers import queue_groups
 from agi.core.dht.queues.tickets import Tickets
 from lab.workloads.queue_programs import run_program

@@ -11,8 +11,8 @@ from contextlib import aclosing
 from dataclasses import replace
 
 from agi.core.dht.jobs.gates import records_of
+from agi.core.dht.jobs.lane_steps import LaneSteps, is_void
 from agi.core.dht.jobs.records import ENTRY_ID_BYTES
-from agi.core.dht.jobs.submitted import LaneSteps, is_void
 from agi.core.dht.protocol.registers.queues import GroupKey, QueueHead, length_of
 from agi.core.dht.queues.admin import COUNT_MAX, GroupStatus, QueueStatus
 from agi.core.dht.queues.entries import EntryReader

@@ -15,7 +15,7 @@ from typing import NamedTuple, TypeAlias
 from agi.core.dht.jobs.blocked import count_blocked, vouch_for_marks
 from agi.core.dht.jobs.cancelled import without_cancelled
 from agi.core.dht.jobs.gates import count_failed, gate_pages, has_open_gates, records_of
-from agi.core.dht.jobs.submitted import LaneSteps
+from agi.core.dht.jobs.lane_steps import LaneSteps
 from agi.core.dht.protocol.registers.queues import JobsDue, QueueHead, UseGroups, head_of, pack
 from agi.core.dht.queues import admin
 from agi.core.dht.queues.commands import REFRESH_WAKE_PREFIX

@@ -9,9 +9,10 @@ from typing import NamedTuple, TypeAlias
 from agi.core.dht.errors import NotFound
 from agi.core.dht.jobs.bodies import FoundBody, find_body
 from agi.core.dht.jobs.gates import Dependency, find_gate, gate_of, read_dependencies
+from agi.core.dht.jobs.lane_steps import LaneSteps
 from agi.core.dht.jobs.lanes import Lanes
 from agi.core.dht.jobs.records import DROPPED, JobRecord, dependency_name, next_entry_id
-from agi.core.dht.jobs.submitted import JobRecords, LaneSteps
+from agi.core.dht.jobs.submitted import JobRecords
 from agi.core.dht.protocol.registers.queues import StoredJob
 from agi.core.dht.queues.keys import QueueKeys
 from agi.core.dht.queues.outbox import OutboxEntry

@@ -17,9 +17,10 @@ from agi.core.dht.client.queues.worker import QueueWorker
 from agi.core.dht.errors import JobCancelled, JobLost
 from agi.core.dht.jobs.digests import Origin
 from agi.core.dht.jobs.gates import Gate, gate_of, read_permitted
+from agi.core.dht.jobs.lane_steps import LaneSteps, SubmittedJob, run_of
 from agi.core.dht.jobs.origins import origin_of_attempt
 from agi.core.dht.jobs.records import JobRecord, Result, next_entry_id, record_of
-from agi.core.dht.jobs.submitted import JobRecords, LaneSteps, SubmittedJob, run_of
+from agi.core.dht.jobs.submitted import JobRecords
 
 
 class Attempt:

@@ -13,10 +13,11 @@ from agi.core.dht.client.jobs.follower import JobFollower
 from agi.core.dht.client.queues.worker import QueueManager, QueueWorker
 from agi.core.dht.jobs.finders import Finders
 from agi.core.dht.jobs.gates import Dependency
+from agi.core.dht.jobs.lane_steps import LaneSteps, SubmittedJob
 from agi.core.dht.jobs.lanes import Lanes
 from agi.core.dht.jobs.records import JobRecord
 from agi.core.dht.jobs.retries import ChildrenOf
-from agi.core.dht.jobs.submitted import JobRecords, LaneSteps, SubmittedJob
+from agi.core.dht.jobs.submitted import JobRecords
 from agi.core.dht.queues.keys import QueueKeys
 from agi.core.dht.queues.operations import LoadedJob, QueueSteps
 

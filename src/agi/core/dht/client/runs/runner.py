@@ -28,9 +28,10 @@ from agi.core.dht.client.queues.worker import POLL_S
 from agi.core.dht.client.runs.run_failures import RunFailures
 from agi.core.dht.errors import DHTError, InvalidRequest, JobCancelled, JobFailed, JobLost, NotFound, StepFailed
 from agi.core.dht.jobs.digests import digest_of_list
+from agi.core.dht.jobs.lane_steps import run_of
 from agi.core.dht.jobs.origins import seen_of, with_circumstance
 from agi.core.dht.jobs.records import JOB_ID_BYTES, History, JobRecord, OpenQuestion, Result, dependency_name
-from agi.core.dht.jobs.submitted import JobRecords, run_of
+from agi.core.dht.jobs.submitted import JobRecords
 from agi.core.dht.protocol.features import RUNS
 from agi.core.dht.queues.keys import QueueKeys
 from agi.core.dht.runs import histories, runs

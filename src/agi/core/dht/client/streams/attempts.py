@@ -7,8 +7,8 @@ import asyncio
 from agi.core.dht.client.core.base import ClientCore
 from agi.core.dht.client.jobs.consumer import JobDelivery
 from agi.core.dht.errors import AccessDenied
+from agi.core.dht.jobs.lane_steps import run_of
 from agi.core.dht.jobs.records import record_of
-from agi.core.dht.jobs.submitted import run_of
 from agi.core.dht.protocol.formats.record import HEADER
 
 

@@ -13,7 +13,7 @@ from typing import Any, Generic, Self
 from msgspec.structs import replace
 
 from agi.core.dht.client.codecs import Codec
-from agi.core.dht.client.queue_api.queue import calling_job
+from agi.core.dht.client.queue_api.calling import calling_job
 from agi.core.dht.client.queues.deliveries import Delivery
 from agi.core.dht.client.streams.attempts import is_superseded
 from agi.core.dht.client.streams.events import encode_event
