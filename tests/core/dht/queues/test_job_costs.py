@@ -88,7 +88,7 @@ async def test_jobs_without_marks_are_counted_and_a_poll_corrects_the_marks(clus
 
 @in_virtual_time()
 async def test_unmarked_jobs_are_counted_among_many_released_ones(cluster: Cluster) -> None:
-    """A store of version 0.17.0 has none of the claims, and neither has a dump."""
+    """A store of version 0.17.0 has none of the advisory keys, and neither has a dump."""
     client = await cluster.client()
     queue, roots = map(client.queue, ("jobs", "roots"))
     first, second = await roots.submit_many([b"", b""])
@@ -96,7 +96,7 @@ async def test_unmarked_jobs_are_counted_among_many_released_ones(cluster: Clust
     await first.resolve()
     await queue.submit(b"", key="370", after=[second])  # Its id sorts after the others.
     await asyncio.sleep(1)
-    await client.delete_many([key async for key in client.iterate_keys(QueueKeys("jobs").claims)])
+    await client.delete_many([key async for key in client.iterate_keys(QueueKeys("jobs").advisory)])
     with mock.patch.object(blocked, "SAMPLED_GATES", 1):
         assert (await queue.status()).blocked == 1
         await (await cluster.client()).queue("jobs").submit(b"", after=[first])

@@ -53,7 +53,7 @@ async def as_worker(attempt: Attempt) -> None:
 
 
 async def as_map(attempt: Attempt) -> None:
-    jobs = mock.Mock(error=None, unsent=[], _series=mock.Mock(submit=attempt))
+    jobs = mock.Mock(error=None, unsent=[], _batcher=mock.Mock(submit=attempt))
     jobs.context.submitter.new_jobs.return_value = []
     await MapJobs._submit(jobs, [])
 

@@ -200,7 +200,7 @@ def is_transient(key: str) -> bool:
     """Returns whether a key holds a queue's line of tickets, or an advisory lease. It must not be copied, because it
     would replace that of the target queue's own workers."""
     keys = QueueKeys.of(key)[0] if key.startswith(KEYS) and ":~" in key else None
-    return keys is not None and (key in (keys.tickets, keys.poller) or key.startswith(keys.claims))
+    return keys is not None and (key in (keys.tickets, keys.poller) or key.startswith(keys.advisory))
 
 
 class QueueDump:

@@ -350,6 +350,6 @@ class Lanes:
         for steps in [self.plain, *map(self.lane, PRIORITIES)] if has_more else lanes:
             await admin.delete(steps)
         if has_more:
-            for prefix in (keys.settings, keys.tickets, keys.paused, keys.claims, keys.poller):
+            for prefix in (keys.settings, keys.tickets, keys.paused, keys.advisory, keys.poller):
                 await admin.delete_keys(self.plain, await store.list_keys(prefix))
             await self._notify_by_scan()

@@ -36,7 +36,7 @@ JOB_ID_BYTES = 12
 """The length of a submitted job's id. The id of its entry in the queue adds random bytes to it, because a new job gets
 the same job id if it reuses an expired idempotency key."""
 ENTRY_ID_BYTES = 16
-SERIES_BYTES = 4
+ID_PREFIX_BYTES = 4
 """The length of the prefix that the ids of a client's jobs share, unless they have idempotency keys."""
 FAILED_RECORD_BYTES = 3600
 """A traceback loses its first lines if the record would exceed this size, because a full store must accept it."""

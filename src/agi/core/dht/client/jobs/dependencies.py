@@ -31,8 +31,8 @@ from agi.core.dht.client.jobs.submissions import BATCH_BYTES, BATCH_JOBS, Submit
 from agi.core.dht.client.queues.transactions import post_commit_actions
 from agi.core.dht.client.queues.worker import POLL_S
 from agi.core.dht.errors import AccessDenied, DHTError, InvalidRequest, StorageFull
+from agi.core.dht.jobs.advisory_leases import do_under_lease, try_lease
 from agi.core.dht.jobs.blocked import mark_blocked, marked_pages, unmark_blocked, vouch_for_marks
-from agi.core.dht.jobs.claims import do_under_claim, try_claim
 from agi.core.dht.jobs.cycles import Graph, SearchTooDeep, find_cycles
 from agi.core.dht.jobs.gates import (
     FIRST_GATES,
@@ -171,7 +171,7 @@ class Resolver:
         keys = QueueKeys(queue)
         store = self._store
         name = store.new_id()
-        if not await try_claim(store, keys.poller, name, POLL_S):
+        if not await try_lease(store, keys.poller, name, POLL_S):
             return
         began = store.boottime()
         refusals: list[DHTError] = []
@@ -203,13 +203,13 @@ class Resolver:
     # --- the steps
 
     async def advance(
-        self, queue: str, entries: Sequence[bytes], *, is_submission: bool = False, claim: str = ""
+        self, queue: str, entries: Sequence[bytes], *, is_submission: bool = False, lease: str = ""
     ) -> None:
-        """Takes the next step of some jobs. `claim` names their submission, if other processes may make it too."""
+        """Takes the next step of some jobs. `lease` names their submission, if other processes may make it too."""
         keys = QueueKeys(queue)
         unsearched: Unsearched = {}
         for page in pages(entries):
-            await self._advance_records(keys, await records_of(self._store, keys, page), is_open, unsearched, claim)
+            await self._advance_records(keys, await records_of(self._store, keys, page), is_open, unsearched, lease)
         try:
             cycles = await self._find_cycles(keys, unsearched, SUBMIT_SEARCH_DEPTH if is_submission else math.inf)
         except SearchTooDeep:  # The jobs stay new meanwhile, as after a crash (J13).
@@ -225,21 +225,21 @@ class Resolver:
         await self._advance_records(keys, await records_of(self._store, keys, entries), is_due, unsearched)
 
     async def _advance_records(
-        self, keys: QueueKeys, records: Records, is_due: IsDue, unsearched: Unsearched, claim: str = ""
+        self, keys: QueueKeys, records: Records, is_due: IsDue, unsearched: Unsearched, lease: str = ""
     ) -> None:
         """Takes the next step of some jobs, except that it leaves any search for a cycle to the caller."""
         due = [entry for entry, record in records.items() if is_due(record)]
         async for gates in read_gates(self._store, keys, due):
             if new := _new(gates, records):
-                await self._hold_once(keys, new, records, unsearched, claim)
+                await self._hold_once(keys, new, records, unsearched, lease)
             if ended := {entry: gate for entry, gate in gates.items() if has_ended(records[entry])}:
                 await self._close(keys, ended, records)
             await self._check(keys, _gated({entry: gates[entry] for entry in gates if entry not in new}, records))
 
     async def _hold_once(
-        self, keys: QueueKeys, gates: Gates, records: Records, unsearched: Unsearched, claim: str
+        self, keys: QueueKeys, gates: Gates, records: Records, unsearched: Unsearched, lease: str
     ) -> None:
-        """Holds and checks new jobs, but leaves a lot of work to a process that has the same `claim`."""
+        """Holds and checks new jobs, but leaves a lot of work to a process that has the same `lease`."""
 
         async def find() -> Gates:
             records.update(await records_of(self._store, keys, gates))
@@ -250,8 +250,8 @@ class Resolver:
             await self._check(keys, _gated({entry: new[entry] for entry in new if entry not in unsearched}, records))
 
         is_large = len(gates) >= FIRST_GATES or sum(len(gate.awaited) for gate in gates.values()) > PAGE
-        if claim and is_large:
-            await do_under_claim(self._store, keys.claim(f"holds:{claim}"), find, hold)
+        if lease and is_large:
+            await do_under_lease(self._store, keys.advisory_lease(f"holds:{lease}"), find, hold)
         else:
             await hold(gates)
 

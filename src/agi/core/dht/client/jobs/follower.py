@@ -18,7 +18,7 @@ from typing import NamedTuple, TypeAlias
 
 from agi.core.dht.client.core.base import ClientCore
 from agi.core.dht.errors import ClientClosed, DHTError
-from agi.core.dht.jobs.records import SERIES_BYTES, JobRecord, record_of
+from agi.core.dht.jobs.records import ID_PREFIX_BYTES, JobRecord, record_of
 from agi.core.dht.jobs.submitted import JobRecords
 from agi.core.dht.protocol.formats.record import FLAGS, VALUE_OMITTED
 from agi.core.dht.protocol.registers.consensus import state_of
@@ -29,7 +29,7 @@ from agi.core.dht.watch.ranges import of_key, of_prefix
 NARROW_RANGES_MAX = 64
 RANGES_MAX = 256
 """With this many subscriptions, a new one covers a whole queue. With RANGES_MAX, further jobs are polled."""
-SERIES_NODES_MAX = 8
+PREFIX_NODES_MAX = 8
 """A prefix is subscribed to at every node, so in a larger cluster a client's own jobs are followed like any others."""
 READS_MAX = 256
 """How many records are read at a time. Concurrent reads share their requests."""
@@ -103,13 +103,13 @@ class JobFollower:
         self._polls = 0
 
     @cached_property
-    def series(self) -> bytes:
+    def id_prefix(self) -> bytes:
         """The prefix of the ids of the jobs that this client submits without an idempotency key."""
-        return self._core.rng.randbytes(SERIES_BYTES)
+        return self._core.rng.randbytes(ID_PREFIX_BYTES)
 
     def mark(self, records: JobRecords) -> Mark | None:
-        """Call this before submitting a job whose id begins with `series`. The mark may save `follow` a read."""
-        found = self._ranges.get(records.key_of(self.series.hex()))
+        """Call this before submitting a job whose id begins with `id_prefix`. The mark may save `follow` a read."""
+        found = self._ranges.get(records.key_of(self.id_prefix.hex()))
         return None if found is None else Mark(found, found.news)
 
     def follow(self, records: JobRecords, job_id: str, waiter: Waiter, mark: Mark | None, *, is_urgent: bool) -> None:
@@ -229,9 +229,9 @@ class JobFollower:
 
     def _prefixes(self, key: str, job: _Followed) -> tuple[str, str]:
         """Returns the prefix of the subscription that suits a job best, and that of its whole queue."""
-        series = job.records.key_of(self.series.hex())
-        is_own = key.startswith(series) and self._core.connected
-        narrow = series if is_own and len(self._core.live().cluster.nodes) <= SERIES_NODES_MAX else key
+        id_prefix = job.records.key_of(self.id_prefix.hex())
+        is_own = key.startswith(id_prefix) and self._core.connected
+        narrow = id_prefix if is_own and len(self._core.live().cluster.nodes) <= PREFIX_NODES_MAX else key
         return narrow, job.records.key_of("")
 
     def _cover(self, key: str, job: _Followed) -> _Range | None:
@@ -264,7 +264,7 @@ class JobFollower:
 
     def end_own_range(self, records: JobRecords) -> None:
         """Ends the subscription to this client's jobs in a queue, unless a followed job relies on it."""
-        own = self._ranges.get(records.key_of(self.series.hex()))
+        own = self._ranges.get(records.key_of(self.id_prefix.hex()))
         if own is not None and not own.keys:
             self.end_range(own)
 

@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from agi.core.dht.client.api.transactions import Transaction, after_commit, seconds_left
 from agi.core.dht.client.arguments import queue_timeout_s
-from agi.core.dht.client.jobs.series import Series
+from agi.core.dht.client.jobs.batches import Batcher
 from agi.core.dht.client.jobs.submissions import JobOptions, Submitter
 from agi.core.dht.errors import OutcomeUnknown, StorageFull, Unavailable
 from agi.core.dht.jobs.digests import Inputs
@@ -98,7 +98,7 @@ async def _resubmit(submitter: Submitter, call: list[_Submission]) -> None:
     bodies = [each.body for each in keys.values()]
     jobs = submitter.new_jobs(bodies, options, [*keys], [each.inputs for each in keys.values()])
     try:
-        await Series(submitter, options).submit_keyed(jobs, submitter.timeout or queue_timeout_s())
+        await Batcher(submitter, options).submit_keyed(jobs, submitter.timeout or queue_timeout_s())
     finally:
         submitter.manager.finders.note_new(submitter.written)
     await submitter.advance()

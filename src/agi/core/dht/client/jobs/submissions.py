@@ -70,7 +70,7 @@ SUBMITTED_BYTES_MAX = BYTES_MAX - 16 * 1024
 """The largest body of a submitted job. It leaves room in the transaction for the job's record."""
 BATCH_JOBS = 30
 BATCH_BYTES = 512 * 1024
-"""What one transaction holds, except in a fast series (client/jobs/series.py). It can commit in one round."""
+"""What one transaction holds, unless its submission is fast (client/jobs/batches.py). It can commit in one round."""
 KEYS_PER_READ = 480
 OPENED_LANES_MAX = 1024
 """How many lanes a client remembers having opened."""
@@ -177,9 +177,9 @@ class Submitter:
             self.manager.warned_queues.add(name)
             _log.warning("jobs of %r have no digest of their inputs yet, so they count as unchanged this once", name)
         resolver = self.manager.resolver.within(self.timeout)
-        claim = job_id_of(next(iter(self._keys), b""))  # Only jobs with keys can have several producers.
+        lease = job_id_of(next(iter(self._keys), b""))  # Only jobs with keys can have several producers.
         try:
-            await resolver.advance(name, entries, is_submission=True, claim=claim)
+            await resolver.advance(name, entries, is_submission=True, lease=lease)
         except (Unavailable, StorageFull) as error:  # These would promise that nothing was written.
             raise OutcomeUnknown(f"the jobs were submitted, but do not hold their dependencies yet: {error}") from error
 
@@ -279,8 +279,8 @@ class Submitter:
         keys = [options.key] * len(bodies) if keys is None else keys
         rng = self.manager.core.rng
         now_ms = self.lanes.plain.store.arrival_ms(is_submitted=True)
-        series = self.manager.follower.series
-        ids = [new_entry_id(key, series + rng.randbytes(ENTRY_ID_BYTES - len(series))) for key in keys]
+        id_prefix = self.manager.follower.id_prefix
+        ids = [new_entry_id(key, id_prefix + rng.randbytes(ENTRY_ID_BYTES - len(id_prefix))) for key in keys]
         jobs = [
             StoredJob(each, checked_job_body(body), added_ms=now_ms, group=options.group)
             for each, body in zip(ids, bodies, strict=True)

@@ -9,8 +9,8 @@ from collections import deque
 from collections.abc import Awaitable, Callable
 
 from agi.core.dht.client.arguments import queue_timeout_s
+from agi.core.dht.client.jobs.batches import Batcher
 from agi.core.dht.client.jobs.large_results import delete_result
-from agi.core.dht.client.jobs.series import Series
 from agi.core.dht.client.jobs.submissions import JobOptions
 from agi.core.dht.client.queue_api.handles import JobHandle, JobHandleContext
 from agi.core.dht.client.queues.worker import MAP_END_WAIT_S
@@ -48,7 +48,7 @@ class MapJobs:
         self._options = options
         self._cancel = cancel
         self._manager = context.submitter.manager
-        self._series = Series(context.submitter, options)
+        self._batcher = Batcher(context.submitter, options)
         self._unconfirmed: list[str] = []
         self._taken: JobRecord | None = None
         self._read: list[JobRecord] = []
@@ -94,7 +94,7 @@ class MapJobs:
     async def _submit_unsent(self) -> None:
         try:
             while self.unsent and self.error is None:
-                handles = await self._submit(self._series.first_batch(self.unsent))
+                handles = await self._submit(self._batcher.first_batch(self.unsent))
                 self.handles += handles
                 del self.unsent[: len(handles)]
                 self.changed()
@@ -110,7 +110,7 @@ class MapJobs:
         overall: DHTError | None = None
         while True:
             try:
-                await self._series.submit(jobs, queue_timeout_s(), has_more=len(self.unsent) > len(jobs))
+                await self._batcher.submit(jobs, queue_timeout_s(), has_more=len(self.unsent) > len(jobs))
             except DHTError as error:
                 overall = overall_error(overall, error)
                 if self.error is not None or isinstance(error, StorageFull) or not is_transient(error):

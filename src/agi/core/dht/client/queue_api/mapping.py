@@ -9,7 +9,7 @@ from collections import deque
 from collections.abc import AsyncIterable, AsyncIterator, Callable, Iterable, Iterator
 from typing import Any
 
-from agi.core.dht.client.jobs.series import BULK_BYTES, BULK_JOBS
+from agi.core.dht.client.jobs.batches import BULK_BYTES, BULK_JOBS
 from agi.core.dht.client.jobs.submissions import BATCH_JOBS, checked_job_body
 from agi.core.dht.client.queue_api.handles import READ_TIMEOUT_MIN_S, result_of
 from agi.core.dht.client.queue_api.map_jobs import MapJobs

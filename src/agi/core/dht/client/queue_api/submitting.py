@@ -10,10 +10,10 @@ from typing import Any
 
 from agi.core.dht.client.api.transactions import Transaction
 from agi.core.dht.client.arguments import queue_timeout_s
+from agi.core.dht.client.jobs.batches import Batcher
 from agi.core.dht.client.jobs.keyed import IfChanged
 from agi.core.dht.client.jobs.pruning import prune
 from agi.core.dht.client.jobs.resubmitting import resubmitting_users
-from agi.core.dht.client.jobs.series import Series
 from agi.core.dht.client.jobs.submissions import JobOptions, Submitter
 from agi.core.dht.client.queue_api import handles
 from agi.core.dht.client.queue_api.base import QueueBase
@@ -161,8 +161,8 @@ class SubmittingCalls(QueueBase[Body, Returned]):
                 await submitter.submit_on_commit(within, missing, options)
             else:
                 mark = None if is_keyed else context.follower.mark(context.records)
-                series = Series(submitter, options)
-                await (series.submit_keyed if keys or reads_first else series.submit)(jobs, seconds)
+                batcher = Batcher(submitter, options)
+                await (batcher.submit_keyed if keys or reads_first else batcher.submit)(jobs, seconds)
                 await submitter.advance()
         return [
             JobHandle(context, job_id_of(job.id), mark, options, submitter.digests.get(job.id, b""), key)

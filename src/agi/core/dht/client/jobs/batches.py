@@ -1,4 +1,4 @@
-"""Submits the jobs of one call, such as `submit_many` or `map`, in a series of transactions."""
+"""Submits the jobs of one call, such as `submit_many` or `map`, in batches, with one transaction each."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from agi.core.dht.client.core.turns import CallTurn, Kind
 from agi.core.dht.client.jobs.submissions import BATCH_BYTES, BATCH_JOBS, KEYS_PER_READ, JobOptions, Submitter
 from agi.core.dht.client.queues.transactions import RelayOrder, post_commit_actions
 from agi.core.dht.errors import StorageFull
-from agi.core.dht.jobs.claims import do_under_claim
+from agi.core.dht.jobs.advisory_leases import do_under_lease
 from agi.core.dht.jobs.records import job_id_of
 from agi.core.dht.jobs.room import check_room_for_copies
 from agi.core.dht.protocol.registers.queues import StoredJob
@@ -22,14 +22,14 @@ T = TypeVar("T", bytes, StoredJob)
 
 BULK_JOBS = 120
 BULK_BYTES = 128 * 1024
-"""What one transaction holds in a fast series. The pace of small jobs says little about the time for many bytes."""
+"""What one transaction holds while a submission is fast. Its pace says little about the time for many bytes."""
 BULK_S = 1.0
 BULK_TIMEOUT_SHARE = 0.25
-"""A series is fast if, at the pace of its last transaction, BULK_JOBS take less than this time and this share of the
-timeout. A crowd of producers therefore keeps to small transactions, whereas large ones would overload the nodes."""
+"""A submission is fast if, at the pace of its last transaction, BULK_JOBS take less than this time and this share of
+the timeout. A crowd of producers therefore keeps to small transactions, which do not overload the nodes."""
 
 
-class Series:
+class Batcher:
     """The transactions of one call, whose jobs enter the queue in order."""
 
     def __init__(self, submitter: Submitter, options: JobOptions) -> None:
@@ -77,8 +77,8 @@ class Series:
             if len(page) == 1:
                 await self.submit(await find(), seconds)
             else:
-                claim = self._submitter.lanes.plain.keys.claim(job_id_of(page[0].id))
-                await do_under_claim(self._submitter.store, claim, find, partial(self.submit, seconds=seconds))
+                lease = self._submitter.lanes.plain.keys.advisory_lease(job_id_of(page[0].id))
+                await do_under_lease(self._submitter.store, lease, find, partial(self.submit, seconds=seconds))
 
     async def _commit(self, batch: list[StoredJob], seconds: float) -> None:
         manager = self._submitter.manager
