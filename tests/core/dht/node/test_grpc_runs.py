@@ -18,8 +18,8 @@ pytestmark = pytest.mark.real_time
 
 
 async def test_a_run_is_shown_and_answered(monkeypatch):
-    for module in ("consumer", "dependencies", "worker"):
-        monkeypatch.setattr(f"agi.core.dht.client.queues.{module}.POLL_S", 0.3)
+    for module in ("queues.consumer", "jobs.dependencies", "queues.worker"):
+        monkeypatch.setattr(f"agi.core.dht.client.{module}.POLL_S", 0.3)
     async with Cluster(3) as cluster, serving(cluster.node(0)) as served:
         stub = served.stub
         runs = (await cluster.client()).queue("q")
