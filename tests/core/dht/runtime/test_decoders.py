@@ -88,7 +88,7 @@ def typed_decodes() -> list[tuple[str, ast.expr, bool]]:
 
 def classes_in(part: object, found: set[type]) -> set[type]:
     """Collects the classes in a result of `type_info` whose field types msgspec caches."""
-    if hasattr(part, "fields"):
+    if isinstance(part, msgspec.inspect.Type) and hasattr(part, "fields"):
         if part.cls in found:
             return found
         found.add(part.cls)
