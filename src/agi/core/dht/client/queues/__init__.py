@@ -1,1 +1,1 @@
-"""Job queues in the client: the `Queue` and `Job` classes, and the worker that runs jobs under a lease."""
+"""Job queues in the client: the worker that takes jobs, and runs them under a lease."""
