@@ -13,7 +13,7 @@ from job_interface_support import echo
 from queue_crashes import in_virtual_time
 
 from agi.core.dht import AwaitedJob, InvalidKey, InvalidRequest, JobFailed, NotFound
-from agi.core.dht.client.queue_api.queue import lanes_of, records_of
+from agi.core.dht.client.queue_api.base import lanes_of, records_of
 from agi.core.dht.jobs.awaited import AwaitedJobs
 from agi.core.dht.jobs.lookup import find_job
 from agi.core.dht.queues import entries

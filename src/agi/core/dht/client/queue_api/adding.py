@@ -13,9 +13,7 @@ from agi.core.dht.client.queues.transactions import post_commit_actions
 from agi.core.dht.client.type_variables import Body, Returned
 from agi.core.dht.errors import InvalidKey, InvalidRequest, OutcomeUnknown
 from agi.core.dht.queues.additions import TAKEOVER_S
-from agi.core.dht.queues.arguments import (
-    seconds_of,
-)
+from agi.core.dht.queues.arguments import seconds_of
 from agi.core.dht.types import check_timeout
 
 
@@ -89,7 +87,5 @@ class AddingCalls(QueueBase[Body, Returned]):
             await steps.finish_follow_ups()
 
     def _add_on_commit(self, tx: Transaction, bodies: Iterable[bytes], delay_s: float, key: str) -> None:
-        queue = self._for_transaction(tx)
-        post_commit_actions(tx).add(
-            tx, queue._manager, queue._adding, *queue._adding.outbox_entry(bodies, delay_s, key)
-        )
+        manager, lanes = self._for_transaction(tx)
+        post_commit_actions(tx).add(tx, manager, lanes.plain, *lanes.plain.outbox_entry(bodies, delay_s, key))

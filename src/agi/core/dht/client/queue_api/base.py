@@ -8,7 +8,7 @@ import math
 from collections.abc import AsyncIterator
 from datetime import timedelta
 from functools import cached_property
-from typing import Any, Generic, cast
+from typing import Any, Generic
 
 from agi.core.dht.client.api.queue_store import ClientQueueStore
 from agi.core.dht.client.api.transactions import Transaction, belongs_to, client_of, enclosing_transaction
@@ -25,9 +25,7 @@ from agi.core.dht.errors import InvalidRequest, InvalidTTL
 from agi.core.dht.jobs.lanes import Lanes
 from agi.core.dht.jobs.submitted import JobRecords
 from agi.core.dht.protocol.registers.locks import LEASE_MS_MAX
-from agi.core.dht.queues.arguments import (
-    in_seconds,
-)
+from agi.core.dht.queues.arguments import in_seconds
 from agi.core.dht.queues.keys import QueueKeys
 from agi.core.dht.queues.operations import QueueSteps
 from agi.core.dht.runtime.loop_affinity import Unsendable
@@ -89,11 +87,14 @@ class QueueBase(Unsendable, Generic[Body, Returned]):
     def _within(self, timeout: float | None) -> QueueSteps:
         return self._adding if timeout is None else self._steps(check_timeout(timeout))
 
-    def _for_transaction(self, tx: Transaction) -> QueueBase:
-        """Returns this queue as opened by the transaction's client. That client may have a different event loop, so it
-        is the one that must move the jobs from the outbox into the queue."""
+    def _for_transaction(self, tx: Transaction | None) -> tuple[JobManager, Lanes]:
+        """Returns the manager of the transaction's client, and this queue's lanes there. That client may have a
+        different event loop, so it is the one that must move the jobs from the outbox into the queue."""
+        if tx is None or belongs_to(tx, self._manager.core):
+            return self._manager, self._lanes
         client: Any = client_of(tx)  # Its `queue` is defined above this module.
-        return self if belongs_to(tx, self._manager.core) else cast(QueueBase, client.queue(self.name))
+        queue: QueueBase = client.queue(self.name)
+        return queue._manager, queue._lanes
 
     async def _transaction(self, tx: object, timeout: float | None, *, idempotent: bool = False) -> Transaction | None:
         """Returns the transaction that new jobs belong to: `tx`, or else the one that this client is running."""
@@ -152,3 +153,19 @@ class QueueBase(Unsendable, Generic[Body, Returned]):
         finally:
             if timer is not None:
                 timer.cancel()
+
+
+def manager_of_queue(queue: QueueBase) -> JobManager:
+    return queue._manager
+
+
+def context_of(queue: QueueBase) -> JobHandleContext:
+    return queue._handle_context
+
+
+def records_of(queue: QueueBase) -> JobRecords:
+    return queue._handle_context.records
+
+
+def lanes_of(queue: QueueBase) -> Lanes:
+    return queue._lanes

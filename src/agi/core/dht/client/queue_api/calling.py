@@ -5,10 +5,8 @@ from __future__ import annotations
 from contextvars import ContextVar
 
 from agi.core.dht.client.jobs.consumer import JobDelivery
-from agi.core.dht.client.queue_api.base import QueueBase
-from agi.core.dht.queues.arguments import (
-    checked_group,
-)
+from agi.core.dht.client.queue_api.base import QueueBase, manager_of_queue
+from agi.core.dht.queues.arguments import checked_group
 from agi.core.dht.runtime.signal_handlers import hide_from_handlers, wrap_handlers
 
 _calling_job: ContextVar[JobDelivery | None] = ContextVar("the job that makes a call", default=None)
@@ -31,7 +29,7 @@ def group_for(queue: QueueBase, group: object) -> str:
     if group is not None:
         return checked_group(group)
     caller = _calling_job.get()
-    if caller is None or caller.steps.keys.name != queue.name or not caller.worker.belongs_to(queue._manager):
+    if caller is None or caller.steps.keys.name != queue.name or not caller.worker.belongs_to(manager_of_queue(queue)):
         return ""
     return caller.job.stored.group
 

@@ -17,9 +17,7 @@ from agi.core.dht.client.type_variables import Body, Returned
 from agi.core.dht.errors import InvalidRequest, TimedOut
 from agi.core.dht.jobs.records import Run, checked_state
 from agi.core.dht.queues.admin import DeadJob, QueueStatus
-from agi.core.dht.queues.arguments import (
-    timeout_of,
-)
+from agi.core.dht.queues.arguments import timeout_of
 from agi.core.dht.runs.runs import Runs
 from agi.core.dht.runtime.backoff import Backoff
 

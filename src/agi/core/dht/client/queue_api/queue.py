@@ -13,8 +13,6 @@ from agi.core.dht.client.queue_api.settings import SettingsCalls
 from agi.core.dht.client.queue_api.submitting import SubmittingCalls
 from agi.core.dht.client.queue_api.working import WorkingCalls
 from agi.core.dht.client.type_variables import Body, Returned
-from agi.core.dht.jobs.lanes import Lanes
-from agi.core.dht.jobs.submitted import JobRecords
 
 
 class Queue(
@@ -33,11 +31,3 @@ class Queue(
     """
 
     _instead = "a queue cannot be copied or sent to another process: call queue() on a client in that process"
-
-
-def records_of(queue: Queue) -> JobRecords:
-    return queue._handle_context.records
-
-
-def lanes_of(queue: Queue) -> Lanes:
-    return queue._lanes

@@ -9,9 +9,7 @@ from agi.core.dht.client.jobs.periodic import new_schedule
 from agi.core.dht.client.queue_api.base import QueueBase
 from agi.core.dht.client.queue_api.submitting import RESULT_TTL_S
 from agi.core.dht.client.type_variables import Body, Returned
-from agi.core.dht.queues.arguments import (
-    limits_of,
-)
+from agi.core.dht.queues.arguments import limits_of
 from agi.core.dht.queues.schedules import Schedule
 from agi.core.dht.queues.settings import QueueLimits
 

@@ -16,7 +16,7 @@ from agi.core.dht.client.jobs.pruning import prune
 from agi.core.dht.client.jobs.resubmitting import resubmitting_users
 from agi.core.dht.client.jobs.submissions import JobOptions, Submitter
 from agi.core.dht.client.queue_api import handles
-from agi.core.dht.client.queue_api.base import QueueBase
+from agi.core.dht.client.queue_api.base import QueueBase, context_of
 from agi.core.dht.client.queue_api.calling import group_for
 from agi.core.dht.client.queue_api.handles import JobHandle
 from agi.core.dht.client.queue_api.map_jobs import MapJobs
@@ -27,10 +27,7 @@ from agi.core.dht.errors import InvalidRequest, NotFound
 from agi.core.dht.jobs.digests import Inputs, dependency_digests
 from agi.core.dht.jobs.gates import read_dependencies
 from agi.core.dht.jobs.records import dependency_name, job_id_named, job_id_of
-from agi.core.dht.queues.arguments import (
-    DELAY_S_MAX,
-    timeout_of,
-)
+from agi.core.dht.queues.arguments import DELAY_S_MAX, timeout_of
 from agi.core.dht.runtime.tasks import all_of
 from agi.core.dht.types import check_timeout, whole_number
 
@@ -150,8 +147,8 @@ class SubmittingCalls(QueueBase[Body, Returned]):
             option = "retry=True" if options.retry else 'if_changed="rerun"'
             raise InvalidRequest(f"{option} replaces the job that has the same key, so it needs a key")
         within = await self._transaction(tx, timeout, idempotent=is_keyed)
-        queue = self if within is None else self._for_transaction(within)
-        submitter = Submitter(queue._manager, queue._lanes, None if timeout is None else seconds)
+        manager, lanes = self._for_transaction(within)
+        submitter = Submitter(manager, lanes, None if timeout is None else seconds)
         jobs = submitter.new_jobs(encoded, options, keys, inputs)
         await submitter.check_access(options)
         reads_first = is_keyed and options.reads_first
@@ -276,5 +273,5 @@ def map_window(
     if count is None or count < 1:
         raise InvalidRequest(f"buffersize must be a positive integer; got {size!r:.40}")
     options = job_options(priority, result_ttl, 0, "", group_for(queue, group))
-    jobs = MapJobs(queue._handle_context, options, queue.cancel_many)
+    jobs = MapJobs(context_of(queue), options, queue.cancel_many)
     return MapWindow(jobs, count, timeout_of(timeout))

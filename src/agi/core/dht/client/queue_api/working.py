@@ -6,7 +6,7 @@ import contextlib
 from collections.abc import Awaitable, Callable
 from contextvars import ContextVar
 
-from agi.core.dht.client.jobs.consumer import JobDelivery
+from agi.core.dht.client.jobs.consumer import JobConsumer, JobDelivery
 from agi.core.dht.client.queue_api.base import QueueBase
 from agi.core.dht.client.queue_api.calling import attribute_calls_to, calling_job
 from agi.core.dht.client.queue_api.job import Job
@@ -14,10 +14,7 @@ from agi.core.dht.client.queues.signals import is_terminating, stopped_by_sigter
 from agi.core.dht.client.queues.work_loop import WorkLoop, check_job_function
 from agi.core.dht.client.type_variables import Body, Returned
 from agi.core.dht.errors import InvalidRequest, TimedOut
-from agi.core.dht.queues.arguments import (
-    seconds_of,
-    timeout_of,
-)
+from agi.core.dht.queues.arguments import seconds_of, timeout_of
 from agi.core.dht.types import whole_number
 
 CONCURRENCY_MAX = 1024
@@ -26,7 +23,7 @@ GRACE_S = 8.0
 OUTAGE_S = 30.0
 """How long after its timeout `take` still waits for the cluster, so that a polling loop survives a restart."""
 
-_current_job: ContextVar[tuple[QueueBase, JobDelivery] | None] = ContextVar("the running job", default=None)
+_current_job: ContextVar[tuple[JobConsumer, JobDelivery] | None] = ContextVar("the running job", default=None)
 
 
 class WorkingCalls(QueueBase[Body, Returned]):
@@ -75,7 +72,7 @@ class WorkingCalls(QueueBase[Body, Returned]):
             raise InvalidRequest("time_limit must be positive, or None for no limit; got 0")
 
         def run(delivery: JobDelivery) -> Awaitable[object]:
-            _current_job.set((self, delivery))  # Each job has a task, and so a context, of its own.
+            _current_job.set((self._consumer, delivery))  # Each job has a task, and so a context, of its own.
             attribute_calls_to(delivery)
             return function(self._codecs.decode_body(delivery.job.stored.body))
 
@@ -101,9 +98,9 @@ class WorkingCalls(QueueBase[Body, Returned]):
         The function may finish the job itself, for example with `done(tx=tx)`. Raises InvalidRequest outside a job.
         """
         running = _current_job.get()
-        if running is None or running[0].name != self.name:
+        if running is None or running[0].steps.keys.name != self.name:
             raise InvalidRequest(f"current_job() must be called by a function that work() runs for queue {self.name!r}")
-        return Job(running[0]._consumer, running[1])
+        return Job(*running)
 
     def stop(self) -> None:
         """Makes the `work` calls of this object shut down gracefully, and later ones return at once.
