@@ -493,6 +493,7 @@ def test_every_benchmark_states_its_version_and_machine() -> None:
         "bare_quorum",
         "bytecodes",
         "minio",
+        "postgres_server",
         "regression_workloads",
         "search_filters",
         "search_start",
