@@ -884,7 +884,6 @@ def test_refusals_change_nothing(fs, options):
         (NotADirectoryError, lambda: fs.rmdir("d/f")),
         (OSError, lambda: fs.rm("d")),
         (OSError, lambda: fs.mv("d", "d/inner", recursive=True)),
-        (OSError, lambda: fs.mv("d/f", "d/")),
         (OSError, lambda: fs.pipe("x" * 2000, b"")),
         (ValueError, lambda: fs.open("d/f", "a+b")),
         (InvalidTTL, lambda: fs.open("d/f", "wb", ttl_seconds=-1)),
@@ -892,7 +891,9 @@ def test_refusals_change_nothing(fs, options):
     ):
         with pytest.raises(error):
             call()
+    fs.mv("d/f", "d/")  # It is its own target, which fsspec skips.
     assert fs.find("", withdirs=True) == ["d", "d/f"]
+    assert fs.cat("d/f") == b"v"
 
 
 @pytest.mark.parametrize("call", ["info", "exists", "ls", "find", "glob", "cat", "cat_file", "rm", "rm_file", "mkdir"])
