@@ -7,6 +7,7 @@ from agi.core.dht.client.extension import check_limit
 from agi.core.dht.errors import RateLimited
 from agi.core.dht.integrations.base import Integration
 from agi.core.dht.integrations.frameworks import needs
+from agi.core.dht.runtime.retry import retry_until_known
 
 with needs("langchain"):
     from langchain_core.rate_limiters import BaseRateLimiter
@@ -19,7 +20,7 @@ class DHTRateLimiter(Integration, BaseRateLimiter):
         model = init_chat_model("openai:gpt-5", rate_limiter=limiter)
 
     It is the limit that `client.rate_limit(prefix + name)` returns, which can also pause it. LangChain does not tell a
-    limiter the size of a call, so each counts as 1. If the cluster fails, the call raises DHTError.
+    limiter the size of a call, so each counts as 1. A call waits out a brief outage, and then raises DHTError.
 
     Args:
         client: a connected client, or None to use AGI_DHT_CONNECT (docs/integrations.md).
@@ -58,10 +59,11 @@ class DHTRateLimiter(Integration, BaseRateLimiter):
         limit = self._dht.rate_limit(
             self._name, per_second=self._per_second, per_minute=self._per_minute, burst=self._burst
         )
+        if blocking:  # A repeated reservation only delays later calls.
+            await retry_until_known(lambda _: limit.reserve(), self.patience_s)
+            return True
         try:
-            await limit.reserve(timeout=None if blocking else 0)
+            await limit.reserve(timeout=0)
         except RateLimited:
-            if blocking:  # LangChain ignores the result of a blocking call.
-                raise
             return False
         return True
