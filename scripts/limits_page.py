@@ -17,7 +17,7 @@ from agi.core.dht.client.core import read_modify_write
 from agi.core.dht.client.jobs import periodic, results, submissions
 from agi.core.dht.client.queue_api import base as queue_base
 from agi.core.dht.client.queue_api import submitting, working
-from agi.core.dht.client.queues import worker
+from agi.core.dht.client.queues import manager as queue_manager
 from agi.core.dht.client.runs import runner as run_calls
 from agi.core.dht.client.streams import events as stream_events
 from agi.core.dht.client.streams import heads as stream_heads
@@ -170,7 +170,7 @@ A queue can be of any length. Each is coordinated through one key, so use severa
 | Jobs that `status` checks for cancellation | the first {cancelled.CHECKED_JOBS} waiting and delayed ones of each priority, and about {size(entries.READ_BYTES)} of waiting ones | the others count as `unchecked` |
 | Jobs in flight per queue | {queues.IN_FLIGHT_MAX:,} | the others wait |
 | Additions in flight per queue and client | {slots.SLOTS_MAX} | the others wait; `Overloaded` at their timeout |
-| Transactions whose jobs a client is moving into queues | {worker.CONCURRENT_RELAYS} | further calls commit, and then wait within their timeout |
+| Transactions whose jobs a client is moving into queues | {queue_manager.CONCURRENT_RELAYS} | further calls commit, and then wait within their timeout |
 | Recognition of a retransmitted addition | {slot_table.IDLE_S} s, or until {slot_table.REMEMBERED_SLOTS_MAX:,} others are in flight or come from new clients | a call stops resending after {slot_table.RESEND_S} s, and raises `OutcomeUnknown`. Beyond that many others, it may add its jobs twice |
 
 ## Event streams

@@ -383,7 +383,7 @@ def test_a_job_is_resolved_or_cancelled_by_its_key(dht: Any, cluster: Any) -> No
 def test_a_job_that_was_handed_back_is_listed_as_waiting(
     dht: Any, cluster: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("agi.core.dht.client.queues.worker.CLOSE_WAIT_S", 30)  # A busy machine can exceed the default.
+    monkeypatch.setattr("agi.core.dht.client.queues.manager.CLOSE_WAIT_S", 30)  # A busy machine can exceed the default.
     with SyncDHTClient.open(cluster.connect) as client:
         handle = client.queue("handed back").submit(b"job")
         assert client.queue("handed back").take() is not None

@@ -7,10 +7,10 @@ import itertools
 import msgspec
 import pytest
 
-from agi.core.dht.jobs.records import NEW, NEXT_PHASES, JobRecord, Phase, Result, Run, checked_step, record_of
+from agi.core.dht.jobs.records import NEW, NEXT_PHASES, AttemptId, JobRecord, Phase, Result, checked_step, record_of
 from agi.core.dht.protocol.invariants import InvariantViolation
 
-RUN = Run("worker", 1)
+ATTEMPT = AttemptId("worker", 1)
 ENTRY = bytes(16)
 GATED = Phase.NEW, Phase.BLOCKED
 PENDING = *GATED, Phase.QUEUED, Phase.RUNNING
@@ -18,7 +18,7 @@ PENDING = *GATED, Phase.QUEUED, Phase.RUNNING
 
 def started(record):
     """The count of attempts would make the states endless."""
-    return msgspec.structs.replace(record.started(RUN), attempts=0)
+    return msgspec.structs.replace(record.started(ATTEMPT), attempts=0)
 
 
 def each(phases, target):
@@ -29,7 +29,7 @@ MODEL = {
     JobRecord.blocked: {Phase.NEW: Phase.BLOCKED},
     JobRecord.ready: each(GATED, Phase.QUEUED),
     started: {Phase.QUEUED: Phase.RUNNING},
-    lambda record: record.awaiting_retry(RUN, "error"): {Phase.RUNNING: Phase.QUEUED},
+    lambda record: record.awaiting_retry(ATTEMPT, "error"): {Phase.RUNNING: Phase.QUEUED},
     lambda record: record.finished(Result(True)): each(PENDING, Phase.DONE),
     JobRecord.cancelled: each(PENDING, Phase.CANCELLED),
     lambda record: record.failed("error"): each(PENDING, Phase.DEAD) | each(GATED, Phase.FAILED),
@@ -37,7 +37,7 @@ MODEL = {
     JobRecord.requeued_if_failed: {Phase.DEAD: Phase.QUEUED},
     JobRecord.dropped: {Phase.DEAD: Phase.FAILED},
     JobRecord.awaited: {},
-    lambda record: record.with_progress(RUN, b"\1"): {},
+    lambda record: record.with_progress(ATTEMPT, b"\1"): {},
     lambda record: msgspec.structs.replace(record.held(), hold_revision=1): {},
     lambda record: msgspec.structs.replace(record.released(), hold_revision=2): {},
 }
@@ -55,7 +55,7 @@ def test_every_transition_takes_its_step_from_every_state() -> None:
     steps = set()
     for old, (transition, targets) in itertools.product(reachable(), MODEL.items()):
         new = transition(old)
-        is_repeated_start = transition is started and old.run == RUN
+        is_repeated_start = transition is started and old.last_attempt == ATTEMPT
         is_unmarked_drop = transition is JobRecord.dropped and not old.stage  # Only its TTL shows that.
         assert new.phase is (old.phase if is_repeated_start or is_unmarked_drop else targets.get(old.phase, old.phase))
         assert transition(new) == new

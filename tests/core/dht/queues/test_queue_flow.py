@@ -14,7 +14,7 @@ from queue_crashes import cut_off, in_virtual_time
 from queue_scenarios import run_all
 
 from agi.core.dht import Transaction
-from agi.core.dht.client.queues import worker as workers
+from agi.core.dht.client.queues import manager
 from agi.core.dht.errors import InvalidRequest, Overloaded, Unavailable
 from agi.core.dht.node.queue_store import NodeQueueStore
 from agi.core.dht.protocol.registers import slot_table
@@ -142,7 +142,7 @@ def test_overload_does_not_stop_a_relay_halfway(overloaded: str) -> None:
 
 @in_virtual_time()
 async def test_transactions_wait_for_their_turn_to_relay(cluster: Cluster) -> None:
-    with mock.patch.object(workers, "CONCURRENT_RELAYS", 2):
+    with mock.patch.object(manager, "CONCURRENT_RELAYS", 2):
         client = await cluster.client()
         running = set[str]()
         most = 0

@@ -16,7 +16,7 @@ async def test_the_head_stays_small_if_producers_exit_without_closing() -> None:
         for _ in range(30):
             producer = await cluster.client()
             await producer.queue("jobs").add_many([bytes(400)] * 15)
-            with mock.patch("agi.core.dht.client.queues.worker.CLOSE_WAIT_S", 0):  # Background work dies at once.
+            with mock.patch("agi.core.dht.client.queues.manager.CLOSE_WAIT_S", 0):  # Background work dies at once.
                 await producer.close()
             assert len(await reader.get("queue:jobs:head") or b"") < 2 * INLINE_BYTES
         assert (await reader.queue("jobs").status()).waiting == 450

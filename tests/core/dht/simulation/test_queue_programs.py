@@ -14,8 +14,8 @@ from agi.core.dht.client.jobs.follower import JobFollower
 from agi.core.dht.client.queue_api.map_outcomes import MapOutcomes
 from agi.core.dht.client.queues import consumer, view
 from agi.core.dht.client.queues.admission import Admission, _Retry
+from agi.core.dht.client.queues.manager import QueueManager
 from agi.core.dht.client.queues.upkeep import WorkerMaintenance
-from agi.core.dht.client.queues.worker import QueueManager
 from agi.core.dht.jobs.lane_steps import LaneSteps
 from agi.core.dht.jobs.submitted import JobRecords
 from agi.core.dht.protocol.registers import queue_groups

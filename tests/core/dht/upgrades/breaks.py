@@ -37,7 +37,7 @@ BREAKS: tuple[Break, ...] = (
     Break("The records of `agi.core.dht.cognitive` refuse text or a dict in place of a list"),
 )
 
-HARMLESS: tuple[str, ...] = ()
+HARMLESS: tuple[str, ...] = ("JobHandle: made by: mark is gone",)  # Only a queue makes handles.
 """Matches the differences that change no program's behavior."""
 
 

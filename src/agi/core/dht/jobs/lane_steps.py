@@ -10,7 +10,7 @@ import msgspec
 
 from agi.core.dht.jobs.gates import entry_pages, mark_if_failed, records_of
 from agi.core.dht.jobs.predictions import Predictions
-from agi.core.dht.jobs.records import JobRecord, Run, job_id_of
+from agi.core.dht.jobs.records import AttemptId, JobRecord, job_id_of
 from agi.core.dht.jobs.submitted import JobRecords, if_of_entry
 from agi.core.dht.protocol.formats.chunked_list import PIECE, Segment
 from agi.core.dht.protocol.registers import queue_groups
@@ -46,11 +46,11 @@ class SubmittedJob(LoadedJob):
 
 def is_void(record: JobRecord | None) -> bool:
     """Returns whether the entry with this record can never run, and no worker is about to count it as done."""
-    return record is None or record.state == "cancelled" or (record.state == "done" and record.run is None)
+    return record is None or record.state == "cancelled" or (record.state == "done" and record.last_attempt is None)
 
 
-def run_of(job: LoadedJob) -> Run:
-    return Run(job.worker, job.claim.number)
+def attempt_id_of(job: LoadedJob) -> AttemptId:
+    return AttemptId(job.worker, job.claim.number)
 
 
 class LaneSteps(QueueSteps):
@@ -171,7 +171,9 @@ class LaneSteps(QueueSteps):
 
     async def fail(self, job: LoadedJob, error: str, delay_s: float, *, taken_ms: int = 0) -> bool:
         if not self.is_last_attempt(job):
-            record = await self.records.change(job.stored.id, lambda each: each.awaiting_retry(run_of(job), error))
+            record = await self.records.change(
+                job.stored.id, lambda each: each.awaiting_retry(attempt_id_of(job), error)
+            )
         elif (await self.head()).is_assigned(job.worker, job.claim):
             job = replace(job, is_last=True)
             record = await self.records.change(
@@ -182,7 +184,9 @@ class LaneSteps(QueueSteps):
         return await self._settle(job, record, error, delay_s)
 
     async def postpone(self, job: LoadedJob, delay_s: float) -> bool:
-        record = await self.records.change(job.stored.id, lambda each: each.awaiting_retry(run_of(job), each.error))
+        record = await self.records.change(
+            job.stored.id, lambda each: each.awaiting_retry(attempt_id_of(job), each.error)
+        )
         if record is not None and record.is_pending:
             return await super().postpone(job, delay_s)
         return await self._settle(job, record, "", 0)
@@ -195,7 +199,7 @@ class LaneSteps(QueueSteps):
             return await self._remove_job(job.worker, job.claim)
         if record.state == "done":
             # The first delivery of an entry whose job another attempt has finished is a copy from a second relay (Q12).
-            is_copy = job.is_first_delivery and record.run != run_of(job)
+            is_copy = job.is_first_delivery and record.last_attempt != attempt_id_of(job)
             return await (self._remove_job(job.worker, job.claim) if is_copy else self.acknowledge_committed(job))
         if record.state == "failed":
             return await self._bury(job, record)
@@ -209,7 +213,7 @@ class LaneSteps(QueueSteps):
         if stored.added_ms != job.stored.added_ms and (await self.store.get([key]))[key] is not None:
             return await self._remove_job(job.worker, job.claim)
         # This delivery is no attempt if an earlier one has failed the job.
-        tries = job.tries if record.run == run_of(job) or job.is_last else max(0, job.tries - 1)
+        tries = job.tries if record.last_attempt == attempt_id_of(job) or job.is_last else max(0, job.tries - 1)
         had = await super().fail(replace(job, stored=stored, tries=tries, is_last=True), record.error, 0)
         later = await self.records.record_of_entry(stored.id)
         if later is None or later.is_final:  # A retry has overtaken this worker, and has found no letter to delete.

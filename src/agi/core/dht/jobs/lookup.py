@@ -91,7 +91,7 @@ async def find_entry(lane: QueueSteps, record: JobRecord, bytes_max: float) -> A
 
 
 def _is_attempt(record: JobRecord, taken: InFlightJob) -> bool:
-    return record.run == (taken.worker, taken.number)
+    return record.last_attempt == (taken.worker, taken.number)
 
 
 async def _candidates(plain: QueueSteps, name: str) -> AsyncGenerator[AddedJob, None]:

@@ -47,7 +47,7 @@ def stamp_of(record: JobRecord) -> Stamp:
         return Stamp(inputs, _FAILED + digest_of_list([record.state, record.error]))
     if record.origin is not None:
         return record.origin.stamp
-    if record.run is None:
+    if record.last_attempt is None:
         return _resolved_stamp(record, record.result)
     return Stamp(record.digest if record.stage else inputs, b"")
 

@@ -77,7 +77,7 @@ NEXT_PHASES = {
 }
 
 
-class Run(NamedTuple):
+class AttemptId(NamedTuple):
     """Identifies one attempt, by its worker and that worker's sequence number for it."""
 
     worker: str
@@ -147,7 +147,6 @@ class JobRecord(msgspec.Struct, array_like=True, frozen=True):
         keep_s: how long the record is kept after the job is done or cancelled, or its dead letter is dropped.
         key: the idempotency key, or an empty string.
         attempts: how often the job has started.
-        run: the attempt that started last.
         progress: what that attempt has reported, as MessagePack.
         error: why the last failed attempt failed.
         traceback: that of the last attempt, if the job has failed.
@@ -174,7 +173,7 @@ class JobRecord(msgspec.Struct, array_like=True, frozen=True):
     key: str = ""
     state: JobState = "waiting"
     attempts: int = 0
-    run: Run | None = None
+    last_attempt: AttemptId | None = None
     progress: bytes = b""
     error: str = ""
     result: Result | None = None
@@ -268,7 +267,9 @@ class JobRecord(msgspec.Struct, array_like=True, frozen=True):
     def withholding(self, old: JobRecord) -> JobRecord:
         """Gives a new job the result of the one that it replaces, to be confirmed or dropped at its gate."""
         withheld = replace(self, stage=NEW, earlier=old.result or old.earlier, origin=old.origin, is_doubted=False)
-        return replace(withheld, attempts=old.attempts, run=old.run, progress=old.progress, failures=old.failures)
+        return replace(
+            withheld, attempts=old.attempts, last_attempt=old.last_attempt, progress=old.progress, failures=old.failures
+        )
 
     def restored(self) -> JobRecord:
         """Makes a blocked job done with its withheld result."""
@@ -298,7 +299,9 @@ class JobRecord(msgspec.Struct, array_like=True, frozen=True):
         if not self.is_gated:
             return self
         ready = replace(self, stage=READY, failures=failures if self.key else b"", origin=None)
-        return ready if self.earlier is None else replace(ready, earlier=None, attempts=0, run=None, progress=b"")
+        if self.earlier is None:
+            return ready
+        return replace(ready, earlier=None, attempts=0, last_attempt=None, progress=b"")
 
     def dropped(self) -> JobRecord:
         return replace(self, stage=DROPPED) if self.state == "failed" and self.stage == READY else self
@@ -335,13 +338,13 @@ class JobRecord(msgspec.Struct, array_like=True, frozen=True):
         keep_s = new.keep_s + (HOLD_S if self.is_held else 0)
         return replace(new, keep_s=keep_s, hold_revision=self.hold_revision, is_awaited=self.is_awaited)
 
-    def started(self, run: Run) -> JobRecord:
-        if not self.is_pending or self.is_gated or self.run == run:
+    def started(self, attempt: AttemptId) -> JobRecord:
+        if not self.is_pending or self.is_gated or self.last_attempt == attempt:
             return self
-        return replace(self, state="running", attempts=self.attempts + 1, run=run, progress=b"")
+        return replace(self, state="running", attempts=self.attempts + 1, last_attempt=attempt, progress=b"")
 
-    def with_progress(self, run: Run, progress: bytes) -> JobRecord:
-        return replace(self, progress=progress) if self.state == "running" and self.run == run else self
+    def with_progress(self, attempt: AttemptId, progress: bytes) -> JobRecord:
+        return replace(self, progress=progress) if self.state == "running" and self.last_attempt == attempt else self
 
     def finished(self, result: Result, origin: Origin | None = None) -> JobRecord:
         """Stores an attempt's result. The first result wins, even from an attempt whose worker is presumed dead. That
@@ -360,8 +363,8 @@ class JobRecord(msgspec.Struct, array_like=True, frozen=True):
             return self
         return replace(self, state="cancelled", cancels_dependencies=dependencies)
 
-    def awaiting_retry(self, run: Run, error: str) -> JobRecord:
-        if self.state != "running" or self.run != run:
+    def awaiting_retry(self, attempt: AttemptId, error: str) -> JobRecord:
+        if self.state != "running" or self.last_attempt != attempt:
             return self
         return replace(self, state="waiting", error=truncate_error(error))
 
@@ -376,7 +379,7 @@ class JobRecord(msgspec.Struct, array_like=True, frozen=True):
 
     def retried(self, entry: bytes) -> JobRecord:
         """Makes a failed or cancelled job wait again as a new entry, so that its old one stays without effect."""
-        waiting = replace(self, state="waiting", entry=entry, run=None, traceback="")
+        waiting = replace(self, state="waiting", entry=entry, last_attempt=None, traceback="")
         return replace(waiting, cancels_dependencies=False, cause=None)
 
     def encode(self) -> bytes:

@@ -14,7 +14,7 @@ from agi.core.dht.errors import NotFound
 from agi.core.dht.jobs.digests import Origin
 from agi.core.dht.jobs.gates import Gate, find_gate, gate_of, read_permitted
 from agi.core.dht.jobs.origins import origin_of_resolution
-from agi.core.dht.jobs.records import JobRecord, Result, Run, checked_step, job_id_of, record_of
+from agi.core.dht.jobs.records import AttemptId, JobRecord, Result, checked_step, job_id_of, record_of
 from agi.core.dht.protocol.registers.queues import job_of
 from agi.core.dht.queues.admin import running_jobs
 from agi.core.dht.queues.commands import REFRESH_WAKE_PREFIX, WAKE_UP_S
@@ -70,9 +70,9 @@ class JobRecords:
         later = await self.get(job_id)
         return msgspec.structs.replace(later, state="waiting") if later == record else later
 
-    async def _runs_in_flight(self, priority: str) -> set[Run]:
+    async def _attempts_in_flight(self, priority: str) -> set[AttemptId]:
         head = await QueueSteps(self.store, self.keys.of_lane(priority), 1).head()
-        return {Run(taken.worker, taken.number) for taken in head.taken}
+        return {AttemptId(taken.worker, taken.number) for taken in head.taken}
 
     async def _stored_pages(self, first_id: str) -> AsyncGenerator[dict[str, JobRecord], None]:
         prefix = self.keys.record("")
@@ -96,16 +96,17 @@ class JobRecords:
         not in `state`."""
         async for records in (self._in_flight_pages if state == "running" else self._stored_pages)(first_id):
             busy = sorted({record.priority for record in records.values() if record.state == "running"})
-            runs = {run for priority in busy for run in await self._runs_in_flight(priority)}
+            in_flight = {each for priority in busy for each in await self._attempts_in_flight(priority)}
             for job_id, record in records.items():
-                if record.state == "running" and record.run not in runs:
+                if record.state == "running" and record.last_attempt not in in_flight:
                     with suppress(NotFound):
                         records[job_id] = await self.current(job_id)
                 yield job_id, records[job_id]
 
     async def is_in_flight(self, record: JobRecord) -> bool:
         """Returns whether a worker still has the job's last attempt."""
-        return record.run is not None and record.run in await self._runs_in_flight(record.priority)
+        attempt = record.last_attempt
+        return attempt is not None and attempt in await self._attempts_in_flight(record.priority)
 
     async def await_dead_letter(self, record: JobRecord) -> None:
         """Waits briefly until a failed job is in the dead-letter queue. Its worker marks the record as failed first,
@@ -159,12 +160,12 @@ class JobRecords:
         if not record.is_pending and (record.stage or record.is_awaited):
             self.store.job_ended(self.keys, record)
 
-    async def places(self, priority: str) -> dict[Run, tuple[str, float]]:
+    async def places(self, priority: str) -> dict[AttemptId, tuple[str, float]]:
         """Returns the worker and the duration of each attempt that is running in a lane."""
         steps = QueueSteps(self.store, self.keys.of_lane(priority), 1)
         head = await steps.head()
         running = zip(head.taken, await running_jobs(steps, head), strict=True)
-        return {Run(taken.worker, taken.number): (job.worker, job.seconds) for taken, job in running}
+        return {AttemptId(taken.worker, taken.number): (job.worker, job.seconds) for taken, job in running}
 
     def large_result_key(self, record: JobRecord) -> str:
         result = record.result or record.earlier
@@ -270,8 +271,8 @@ class JobRecords:
 
     def interrupt(self, record: JobRecord) -> None:
         """Makes the worker of a job's last attempt read the record soon. It also polls."""
-        if record.run is not None:
-            notice = {self.keys.wake_key(record.run.worker): REFRESH_WAKE_PREFIX + self.store.new_id()}
+        if record.last_attempt is not None:
+            notice = {self.keys.wake_key(record.last_attempt.worker): REFRESH_WAKE_PREFIX + self.store.new_id()}
             self.store.later(self.store.put(notice, WAKE_UP_S))
 
     async def start_record_ttl(self, entry: bytes) -> JobRecord | None:

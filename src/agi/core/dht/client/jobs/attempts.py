@@ -13,11 +13,10 @@ from agi.core.dht.client.api.transactions import Transaction, after_commit, put_
 from agi.core.dht.client.jobs.input_checks import next_serial
 from agi.core.dht.client.jobs.large_results import RESULT_OUTLIVES_S, align_result_ttl
 from agi.core.dht.client.jobs.record_writes import put_record, transact_when_possible
-from agi.core.dht.client.queues.worker import QueueWorker
 from agi.core.dht.errors import JobCancelled, JobLost
 from agi.core.dht.jobs.digests import Origin
 from agi.core.dht.jobs.gates import Gate, gate_of, read_permitted
-from agi.core.dht.jobs.lane_steps import LaneSteps, SubmittedJob, run_of
+from agi.core.dht.jobs.lane_steps import LaneSteps, SubmittedJob, attempt_id_of
 from agi.core.dht.jobs.origins import origin_of_attempt
 from agi.core.dht.jobs.records import JobRecord, Result, next_entry_id, record_of
 from agi.core.dht.jobs.submitted import JobRecords
@@ -41,15 +40,15 @@ class Attempt:
         self,
         client: KeyValueClient,
         advance_later: Callable[[str, bytes], None],
-        worker: QueueWorker,
         steps: LaneSteps,
         job: SubmittedJob,
+        check_lease: Callable[[], bool],
         interrupt: Callable[[], None],
     ) -> None:
         self.job = job
         self._client = client
         self._advance_later = advance_later
-        self._worker = worker
+        self._check_lease = check_lease
         self._steps = steps
         self.cancelled = False
         self.next_entry = b""
@@ -69,11 +68,11 @@ class Attempt:
     def completes_job(self) -> bool:
         """Whether the job counts as done when this attempt succeeds. If two copies of an entry run (Q12), the one that
         started last counts."""
-        return not self.cancelled and self._latest_record.run == run_of(self.job)
+        return not self.cancelled and self._latest_record.last_attempt == attempt_id_of(self.job)
 
     async def start(self) -> bool:
         """Marks the job as running, and returns whether it may run. A cancellation or a lost lease forbids it."""
-        record = await self._change(lambda each: each.started(run_of(self.job)) if self._worker.check_lease() else each)
+        record = await self._change(lambda each: each.started(attempt_id_of(self.job)) if self._check_lease() else each)
         self._steps.predictions.check(self.job.record, record)
         if record is None or record.state != "running":
             return False
@@ -83,7 +82,7 @@ class Attempt:
                 if gate.seen is None and record.history is not None:  # Its steps have used the inputs of that time.
                     gate = replace(gate, seen=record.history.seen)
                 self.origin = origin_of_attempt(record, gate, await read_permitted(self._steps.store, gate.after))
-        return not self.cancelled and self._worker.check_lease()
+        return not self.cancelled and self._check_lease()
 
     async def gate(self) -> Gate:
         """Returns the job's gate, which is empty if it has no dependencies. Raises JobLost if the job has ended."""
@@ -112,12 +111,12 @@ class Attempt:
     async def is_running_elsewhere(self) -> bool:
         """Returns whether another attempt at the same entry is in flight."""
         record = await self.record()
-        if record is None or record.state != "running" or record.run == run_of(self.job):
+        if record is None or record.state != "running" or record.last_attempt == attempt_id_of(self.job):
             return False
         return await self._records.is_in_flight(record)
 
     async def report(self, encoded: bytes) -> None:
-        await self._change(lambda each: each.with_progress(run_of(self.job), encoded))
+        await self._change(lambda each: each.with_progress(attempt_id_of(self.job), encoded))
 
     async def finish(self, result: Result) -> None:
         """Stores the result, unless the job has an outcome already."""

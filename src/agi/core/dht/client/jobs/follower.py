@@ -72,7 +72,7 @@ class _Range(ChangeListener):
         self._follower.end_range(self)
 
 
-class Mark(NamedTuple):
+class Cursor(NamedTuple):
     """A moment in a subscription. A job that was submitted after it is still pending if there has been no news."""
 
     range: _Range
@@ -107,17 +107,19 @@ class JobFollower:
         """The prefix of the ids of the jobs that this client submits without an idempotency key."""
         return self._core.rng.randbytes(ID_PREFIX_BYTES)
 
-    def mark(self, records: JobRecords) -> Mark | None:
-        """Call this before submitting a job whose id begins with `id_prefix`. The mark may save `follow` a read."""
+    def cursor(self, records: JobRecords) -> Cursor | None:
+        """Call this before submitting a job whose id begins with `id_prefix`. The cursor may save `follow` a read."""
         found = self._ranges.get(records.key_of(self.id_prefix.hex()))
-        return None if found is None else Mark(found, found.news)
+        return None if found is None else Cursor(found, found.news)
 
-    def follow(self, records: JobRecords, job_id: str, waiter: Waiter, mark: Mark | None, *, is_urgent: bool) -> None:
+    def follow(
+        self, records: JobRecords, job_id: str, waiter: Waiter, cursor: Cursor | None, *, is_urgent: bool
+    ) -> None:
         """Starts reporting a job's record to `waiter`. An urgent read goes before those of a large batch."""
         key = records.key_of(job_id)
         job = self._jobs.setdefault(key, _Followed(records, job_id))
         job.waiters[waiter] = None
-        if mark is None or mark.news != mark.range.news or self._cover(key, job) is not mark.range:
+        if cursor is None or cursor.news != cursor.range.news or self._cover(key, job) is not cursor.range:
             self.read_soon(key, is_urgent=is_urgent)
         if self._timer is None:
             self._timer = asyncio.get_running_loop().call_later(POLL_S, self._poll)

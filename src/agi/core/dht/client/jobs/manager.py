@@ -10,7 +10,7 @@ from weakref import WeakValueDictionary
 from agi.core.dht.client.api.base import KeyValueClient
 from agi.core.dht.client.jobs.attempts import Attempt, interrupt_cancelled
 from agi.core.dht.client.jobs.follower import JobFollower
-from agi.core.dht.client.queues.worker import QueueManager, QueueWorker
+from agi.core.dht.client.queues.manager import QueueManager
 from agi.core.dht.jobs.finders import Finders
 from agi.core.dht.jobs.gates import Dependency
 from agi.core.dht.jobs.lane_steps import LaneSteps, SubmittedJob
@@ -73,10 +73,10 @@ class JobManager(QueueManager):
         return Lanes(plain, prepare)
 
     def attempt_at(
-        self, worker: QueueWorker, steps: QueueSteps, job: LoadedJob, interrupt: Callable[[], None]
+        self, steps: QueueSteps, job: LoadedJob, check_lease: Callable[[], bool], interrupt: Callable[[], None]
     ) -> Attempt | None:
         if isinstance(job, SubmittedJob) and isinstance(steps, LaneSteps):
-            return Attempt(self.client, self.resolver.advance_later, worker, steps, job, interrupt)
+            return Attempt(self.client, self.resolver.advance_later, steps, job, check_lease, interrupt)
         return None
 
     async def interrupt_cancelled(self, plain: QueueSteps, attempts: Collection[Attempt]) -> None:

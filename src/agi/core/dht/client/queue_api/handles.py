@@ -14,12 +14,13 @@ from functools import partial
 from typing import Any, Generic, cast
 
 from agi.core.dht.client.api.queue_store import ClientQueueStore
-from agi.core.dht.client.jobs.follower import JobFollower, Mark, Waiter
+from agi.core.dht.client.jobs.follower import Cursor, JobFollower, Waiter
 from agi.core.dht.client.jobs.large_results import align_result_ttl
-from agi.core.dht.client.jobs.results import JobCodecs, decode_progress, decode_result, encode_result
+from agi.core.dht.client.jobs.results import JobCodecs, decode_result, encode_result
 from agi.core.dht.client.jobs.retrying import retry
 from agi.core.dht.client.jobs.submissions import JobOptions, Submitter
 from agi.core.dht.client.queue_api.expiring import ResultRescuer, StoredResult
+from agi.core.dht.client.queue_api.status import JobStatus, status_of
 from agi.core.dht.client.type_variables import Returned_co
 from agi.core.dht.errors import (
     DHTError,
@@ -33,14 +34,13 @@ from agi.core.dht.errors import (
 )
 from agi.core.dht.jobs.awaited import AwaitedJob, AwaitedJobs
 from agi.core.dht.jobs.gates import Dependency, find_gate, gate_of, keys_that_fit, read_dependencies
-from agi.core.dht.jobs.records import BLOCKED, NEW, JobRecord, JobState, Result, Run
+from agi.core.dht.jobs.records import BLOCKED, NEW, JobRecord, Result
 from agi.core.dht.jobs.submitted import JobRecords
 from agi.core.dht.queues.arguments import timeout_of
 from agi.core.dht.queues.store import QueueStore
 from agi.core.dht.queues.texts import job_name
-from agi.core.dht.runs.runs import Runs, RunStep, StoredQuestion
+from agi.core.dht.runs.runs import Runs, RunStep
 from agi.core.dht.runtime.loop_affinity import Unsendable
-from agi.core.dht.runtime.pickles import loads_older_pickles
 from agi.core.dht.types import whole_number
 
 READ_TIMEOUT_MIN_S = 2.0
@@ -53,77 +53,6 @@ BUFFERED_BYTES_MAX = 4 * 1024 * 1024
 """How much of the results that `as_completed` has yet to yield stays in memory."""
 HANDLES_PER_ITERATION = 1000
 """After this many handles, `as_completed` lets the event loop run."""
-
-
-@dataclass(frozen=True, slots=True)
-class Question:
-    """A question of `Job.ask` that awaits its answer.
-
-    Attributes:
-        id: what `JobHandle.answer` takes. No other question has it, even after the job is submitted again.
-        job_id, job_key: those of the run that asks.
-        deadline: when it times out, in seconds since the Unix epoch.
-    """
-
-    id: str
-    job_id: str
-    job_key: str
-    name: str
-    payload: Any
-    deadline: float
-
-
-def question_of(stored: StoredQuestion) -> Question:
-    payload = decode_result(stored.payload)
-    return Question(stored.id, stored.job_id, stored.job_key, stored.name, payload, stored.deadline_ms / 1000)
-
-
-@loads_older_pickles
-@dataclass(frozen=True, slots=True)
-class JobStatus:
-    """The state of a submitted job.
-
-    Attributes:
-        state: "waiting", "running", "done", "failed" or "cancelled". A job also waits for its delay, or for a retry.
-        key: its idempotency key, or an empty string.
-        attempts: how often it has started.
-        progress: what its latest attempt has last reported, or None.
-        error: the error of its last failed attempt, or an empty string.
-        blocked: whether it is waiting for its dependencies, its children or an answer.
-        worker: the host and process that are running it, or an empty string.
-        seconds: how long that attempt has been running.
-        questions: those of `Job.ask` that await an answer.
-        group: its group, or None.
-    """
-
-    id: str
-    state: JobState
-    priority: str
-    key: str
-    attempts: int
-    progress: Any
-    error: str
-    blocked: bool = False
-    worker: str = ""
-    seconds: float = 0.0
-    questions: tuple[Question, ...] = ()
-    group: str | None = None
-
-
-async def status_of(
-    records: JobRecords, job_id: str, record: JobRecord, places: dict[Run, tuple[str, float]]
-) -> JobStatus:
-    """Describes a job. `places` caches the running attempts between calls."""
-    place = "", 0.0
-    if record.state == "running" and record.run is not None:
-        if record.run not in places:
-            places |= await records.places(record.priority)
-        place = places.get(record.run, place)
-    details = record.attempts, decode_progress(record.progress), record.error, record.is_gated
-    questions = tuple(map(question_of, await Runs.of(records).questions(record))) if record.history else ()
-    return JobStatus(
-        job_id, record.state, record.priority, record.key, *details, *place, questions, record.group or None
-    )
 
 
 @dataclass(frozen=True, slots=True)
@@ -159,7 +88,7 @@ class JobHandle(Unsendable, Generic[Returned_co]):
         self,
         access: JobHandleContext,
         job_id: str,
-        mark: Mark | None = None,
+        cursor: Cursor | None = None,
         options: JobOptions | None = None,
         digest: bytes = b"",
         key: str = "",
@@ -168,7 +97,7 @@ class JobHandle(Unsendable, Generic[Returned_co]):
         self._job_key = key
         """The job's idempotency key, if it is known."""
         self._access = access
-        self._mark = mark
+        self._cursor = cursor
         self._options = options
         """Those of the submission that has returned this handle, if one has."""
         self._digest = digest
@@ -296,7 +225,7 @@ class JobHandle(Unsendable, Generic[Returned_co]):
         Args:
             dependencies: also cancel the jobs that no other job waits for, at any depth. That goes on after the call.
         """
-        self._mark = None
+        self._cursor = None
         with self._naming_job():
             is_cancelled = await self._access.records.cancel(self.id, self._digest, dependencies=dependencies)
             if is_cancelled and dependencies:
@@ -322,7 +251,7 @@ class JobHandle(Unsendable, Generic[Returned_co]):
         """
         access = self._access
         encoded = access.codecs.encode_result(result)
-        self._mark = None
+        self._cursor = None
         with self._naming_job():
             record, version = await access.records.resolve(self.id, encoded, self._digest)
         if record is None or record.result is None:
@@ -402,10 +331,10 @@ class _Outcomes:
         self._count += 1
         access = handle._access
         waiter = partial(self._on_read, self._count)
-        mark = handle._mark
-        handle._mark = None
+        cursor = handle._cursor
+        handle._cursor = None
         self._pending[self._count] = handle, waiter
-        access.follower.follow(access.retrying_records, handle.id, waiter, mark, is_urgent=self._is_urgent)
+        access.follower.follow(access.retrying_records, handle.id, waiter, cursor, is_urgent=self._is_urgent)
 
     def _on_read(self, number: int, found: JobRecord | DHTError) -> None:
         handle, waiter = self._pending[number]

@@ -13,7 +13,7 @@ from agi.core.dht.client.jobs.batches import Batcher
 from agi.core.dht.client.jobs.large_results import delete_result
 from agi.core.dht.client.jobs.submissions import JobOptions
 from agi.core.dht.client.queue_api.handles import JobHandle, JobHandleContext
-from agi.core.dht.client.queues.worker import MAP_END_WAIT_S
+from agi.core.dht.client.queues.manager import MAP_END_WAIT_S
 from agi.core.dht.errors import ClientClosed, DHTError, StorageFull
 from agi.core.dht.jobs.records import JobRecord, job_id_of
 from agi.core.dht.runtime.retry import is_transient, overall_error
@@ -105,7 +105,7 @@ class MapJobs:
         """Submits one batch, and retries throughout an outage."""
         context = self.context
         jobs = context.submitter.new_jobs(bodies, self._options)
-        mark = context.follower.mark(context.records)
+        cursor = context.follower.cursor(context.records)
         self._unconfirmed = ids = [job_id_of(job.id) for job in jobs]
         overall: DHTError | None = None
         while True:
@@ -121,7 +121,7 @@ class MapJobs:
                 await asyncio.sleep(PAUSE_MAX_S)
             else:
                 self._unconfirmed = []
-                return [JobHandle(context, job_id, mark) for job_id in ids]
+                return [JobHandle(context, job_id, cursor) for job_id in ids]
 
     async def _delete_read_soon(self) -> None:
         while self.error is None:

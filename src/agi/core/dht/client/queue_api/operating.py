@@ -7,15 +7,14 @@ from collections.abc import AsyncIterator, Callable
 from dataclasses import replace
 from functools import partial
 
-from agi.core.dht.client.queue_api import handles
 from agi.core.dht.client.queue_api.base import QueueBase
-from agi.core.dht.client.queue_api.handles import JobStatus, Question
+from agi.core.dht.client.queue_api.status import JobStatus, Question, question_of, status_of
 from agi.core.dht.client.queues.consumer import GATE_POLL_WAIT_S
 from agi.core.dht.client.queues.work_loop import CHECK_FIRST_S, CHECK_MAX_S
 from agi.core.dht.client.queues.worker import POLL_S
 from agi.core.dht.client.type_variables import Body, Returned
 from agi.core.dht.errors import InvalidRequest, TimedOut
-from agi.core.dht.jobs.records import Run, checked_state
+from agi.core.dht.jobs.records import AttemptId, checked_state
 from agi.core.dht.queues.admin import DeadJob, QueueStatus
 from agi.core.dht.queues.arguments import timeout_of
 from agi.core.dht.runs.runs import Runs
@@ -70,15 +69,15 @@ class OperatingCalls(QueueBase[Body, Returned]):
         """Yields the status of each submitted job that has not expired, or of those in one state, ordered by id."""
         wanted = checked_state(state)
         records = self._handle_context.records
-        places: dict[Run, tuple[str, float]] = {}
+        places: dict[AttemptId, tuple[str, float]] = {}
         async for job_id, record in records.scan(state=wanted):
             if wanted in (None, record.state):
-                yield await handles.status_of(records, job_id, record, places)
+                yield await status_of(records, job_id, record, places)
 
     async def questions(self) -> AsyncIterator[Question]:
         """Yields the open questions of this queue's runs, ordered by their jobs' ids. It reads no other jobs."""
         async for stored in Runs.of(self._handle_context.records).all_questions():
-            yield handles.question_of(stored)
+            yield question_of(stored)
 
     async def dead(self) -> AsyncIterator[DeadJob]:
         """Yields the jobs in the dead-letter queue, which have failed their last attempt. Each has its stored `body`,

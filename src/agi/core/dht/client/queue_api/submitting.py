@@ -136,7 +136,7 @@ class SubmittingCalls(QueueBase[Body, Returned]):
     ) -> list[JobHandle[Returned]]:
         seconds = queue_timeout_s() if timeout is None else check_timeout(timeout)
         context = self._handle_context
-        mark = None
+        cursor = None
         is_keyed = bool(options.key) or keys is not None
         encoded, inputs = self._encode(bodies, options, is_keyed=is_keyed)
         if keys is not None and len(keys) != len(encoded):
@@ -157,12 +157,12 @@ class SubmittingCalls(QueueBase[Body, Returned]):
                 missing = await submitter.without_existing(jobs, options, within) if reads_first else jobs
                 await submitter.submit_on_commit(within, missing, options)
             else:
-                mark = None if is_keyed else context.follower.mark(context.records)
+                cursor = None if is_keyed else context.follower.cursor(context.records)
                 batcher = Batcher(submitter, options)
                 await (batcher.submit_keyed if keys or reads_first else batcher.submit)(jobs, seconds)
                 await submitter.advance()
         return [
-            JobHandle(context, job_id_of(job.id), mark, options, submitter.digests.get(job.id, b""), key)
+            JobHandle(context, job_id_of(job.id), cursor, options, submitter.digests.get(job.id, b""), key)
             for job, key in zip(jobs, keys or repeat(options.key), strict=False)
         ]
 

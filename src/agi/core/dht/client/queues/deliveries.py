@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import dataclass, replace
-from typing import Any, Generic, Protocol
+from typing import Any, Generic
 
-from agi.core.dht.client.queues.descriptions import DescribedFailure
-from agi.core.dht.client.queues.worker import AttemptSteps, QueueWorker
+from agi.core.dht.client.queues.hooks import AttemptSteps, RunEnding
+from agi.core.dht.client.queues.worker import QueueWorker
 from agi.core.dht.client.type_variables import TypeVar
 from agi.core.dht.errors import ClientClosed, JobLost
 from agi.core.dht.protocol.registers.queues import NextJobs, QueueAnswer
@@ -15,12 +15,6 @@ from agi.core.dht.queues.operations import LoadedJob, QueueSteps
 from agi.core.dht.queues.starts import Place
 
 Attempt = TypeVar("Attempt", bound=AttemptSteps, default=Any)
-
-
-class RunEnding(Protocol):
-    """What a run does when its function has ended (client/runs/runner.py)."""
-
-    async def end(self, error: BaseException | None) -> DescribedFailure | str | None: ...
 
 
 @dataclass(eq=False)

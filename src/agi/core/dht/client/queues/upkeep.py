@@ -10,8 +10,10 @@ from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from typing import TypeAlias
 
+from agi.core.dht.client.queues.hooks import AttemptSteps
+from agi.core.dht.client.queues.manager import QueueManager
 from agi.core.dht.client.queues.view import QueueView
-from agi.core.dht.client.queues.worker import POLL_S, AttemptSteps, QueueManager, QueueWorker
+from agi.core.dht.client.queues.worker import POLL_S, QueueWorker
 from agi.core.dht.errors import DHTError
 from agi.core.dht.runtime.retry import is_transient
 

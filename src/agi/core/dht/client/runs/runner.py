@@ -28,7 +28,7 @@ from agi.core.dht.client.queues.worker import POLL_S
 from agi.core.dht.client.runs.run_failures import RunFailures
 from agi.core.dht.errors import DHTError, InvalidRequest, JobCancelled, JobFailed, JobLost, NotFound, StepFailed
 from agi.core.dht.jobs.digests import digest_of_list
-from agi.core.dht.jobs.lane_steps import run_of
+from agi.core.dht.jobs.lane_steps import attempt_id_of
 from agi.core.dht.jobs.origins import seen_of, with_circumstance
 from agi.core.dht.jobs.records import JOB_ID_BYTES, History, JobRecord, OpenQuestion, Result, dependency_name
 from agi.core.dht.jobs.submitted import JobRecords
@@ -284,7 +284,7 @@ class Runner:
 
     def _owns(self, record: JobRecord) -> bool:
         is_own_entry = record.entry == self._first.entry
-        return is_own_entry and record.state == "running" and record.run == run_of(self._attempt.job)
+        return is_own_entry and record.state == "running" and record.last_attempt == attempt_id_of(self._attempt.job)
 
     def _lost(self) -> JobLost:
         return JobLost(f"job {self._first.name} has ended, or another attempt has taken it over")

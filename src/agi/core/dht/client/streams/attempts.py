@@ -7,7 +7,7 @@ import asyncio
 from agi.core.dht.client.core.base import ClientCore
 from agi.core.dht.client.jobs.consumer import JobDelivery
 from agi.core.dht.errors import AccessDenied
-from agi.core.dht.jobs.lane_steps import run_of
+from agi.core.dht.jobs.lane_steps import attempt_id_of
 from agi.core.dht.jobs.records import record_of
 from agi.core.dht.protocol.formats.record import HEADER
 
@@ -24,7 +24,7 @@ async def is_superseded(delivery: JobDelivery, core: ClientCore, timeout: float)
         except AccessDenied:
             stored = None
         if stored is not None:
-            return record_of(stored[HEADER:]).run != run_of(delivery.job)
+            return record_of(stored[HEADER:]).last_attempt != attempt_id_of(delivery.job)
     if delivery.task is not None and delivery.task.get_loop() is asyncio.get_running_loop():
         delivery.worker.check_lease()
     return not delivery.done and (delivery.worker.lost or not delivery.is_held)
