@@ -161,8 +161,12 @@ def main() -> None:
     parser.add_argument("--nodes", type=int, nargs="*", default=[1, 3])
     parser.add_argument("--kinds", nargs="+", choices=KINDS, default=KINDS)
     parser.add_argument("--rounds", type=int, default=3)
-    table = asyncio.run(compare(parser.parse_args()))
+    pages.add_option(parser)
+    given = parser.parse_args()
+    table = asyncio.run(compare(given))
     print(provenance(), table, sep="\n")
+    if given.docs:
+        pages.write(given.docs, "runs", table)
 
 
 if __name__ == "__main__":

@@ -20,9 +20,10 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Any, Protocol
+from typing import Any, Protocol, TypeVar
 
 import uvloop
+from bench import pages
 from bench.machine import provenance
 from bench.peers.processes import HOST, START_TIMEOUT_S, Servers, free_ports
 from bench.peers.systems import nats as nats_peer
@@ -39,6 +40,7 @@ TOKENS_PER_S = 100
 APPENDERS = 16
 BATCH_EVENTS = 500
 
+T = TypeVar("T")
 Write = Callable[[bytes], Awaitable[object]]
 
 
@@ -144,6 +146,7 @@ async def start_nats(stack: contextlib.AsyncExitStack, directory: Path) -> Runni
 
 
 STORES = {"ours": start_ours, "redis": start_redis, "nats": start_nats}
+TITLES = {"ours": "this store", "redis": "Redis streams", "nats": "NATS JetStream"}
 
 
 @contextlib.asynccontextmanager
@@ -187,7 +190,8 @@ async def take(client: Client, name: str, count: int, on_event: Callable[[bytes]
             return
 
 
-async def tokens(writer: Client, reader: Client, count: int) -> str:
+async def tokens(writer: Client, reader: Client, count: int) -> list[float]:
+    """Returns each token's delay from its writer to its follower."""
     delays: list[float] = []
 
     async def generate(name: str) -> None:
@@ -204,7 +208,7 @@ async def tokens(writer: Client, reader: Client, count: int) -> str:
         await asyncio.sleep(0.5)
         for name in names:
             group.create_task(generate(name))
-    return describe_delays(delays)
+    return delays
 
 
 async def append_each(client: Client, name: str, batches: list[list[bytes]]) -> None:
@@ -212,16 +216,19 @@ async def append_each(client: Client, name: str, batches: list[list[bytes]]) -> 
         await client.append(name, batch)
 
 
-async def compare(store: str, scale: int) -> None:
-    async def measure(what: str, events: int, work: Awaitable[object]) -> None:
+async def measure_store(store: str, scale: int) -> dict[str, float]:
+    """Returns a store's figures by their titles."""
+    figures: dict[str, float] = {}
+
+    async def measure(what: str, events: int, work: Awaitable[T]) -> T:
         servers_s, client_s, began = cpu_s(*pids), time.process_time(), time.monotonic()
-        note = await asyncio.wait_for(work, 10 * TIMEOUT_S)
+        result = await asyncio.wait_for(work, 10 * TIMEOUT_S)
         rate = events / (time.monotonic() - began)
-        servers_us, client_us = (
-            1e6 * each / events for each in (cpu_s(*pids) - servers_s, time.process_time() - client_s)
-        )
-        figures = f"{servers_us + client_us:6.0f} us (servers {servers_us:.0f}, client {client_us:.0f}), {rate:,.0f}/s"
-        print(f"{store:6}{what:22}{figures}", note if isinstance(note, str) else "", flush=True)
+        servers_us = 1e6 * (cpu_s(*pids) - servers_s) / events
+        client_us = 1e6 * (time.process_time() - client_s) / events
+        print(f"{store}, {what}: servers {servers_us:.0f} us, client {client_us:.0f} us, {rate:,.0f}/s", flush=True)
+        figures[f"{what}, CPU us per event"] = servers_us + client_us
+        return result
 
     async with contextlib.AsyncExitStack() as stack:
         connect, pids = await STORES[store](stack, Path(stack.enter_context(TemporaryDirectory())))
@@ -229,13 +236,28 @@ async def compare(store: str, scale: int) -> None:
         for client in (writer, *appenders):
             await client.append("warm", [b""])
 
-        await measure("tokens", TOKEN_STREAMS * 100 * scale, tokens(writer, reader, 100 * scale))
+        delays = await measure("tokens", TOKEN_STREAMS * 100 * scale, tokens(writer, reader, 100 * scale))
+        figures["99 % of tokens arrive within, ms"] = 1000 * statistics.quantiles(delays, n=100)[98]
         small = [[bytes(100)]] * (40 * scale)
         appends = asyncio.gather(*(append_each(client, "shared", small) for client in appenders))
-        await measure(f"{APPENDERS} clients, one each", APPENDERS * len(small), appends)
+        await measure(f"single appends of {APPENDERS} clients", APPENDERS * len(small), appends)
         large = [[os.urandom(1000) for _ in range(BATCH_EVENTS)] for _ in range(8 * scale)]
-        await measure("bulk appends of 1 kB", BATCH_EVENTS * len(large), append_each(writer, "bulk", large))
+        await measure("bulk appends", BATCH_EVENTS * len(large), append_each(writer, "bulk", large))
         await measure("their replay", BATCH_EVENTS * len(large), take(reader, "bulk", BATCH_EVENTS * len(large), len))
+    return figures
+
+
+def compare(stores: list[str], scale: int, rounds: int) -> str:
+    """Returns a table. The stores take turns, and start afresh in each round."""
+    results: dict[str, list[dict[str, float]]] = {store: [] for store in stores}
+    for _ in range(rounds):
+        for store in stores:
+            results[store].append(uvloop.run(measure_store(store, scale)))
+    rows = [
+        [title, *(pages.with_range([figures[title] for figures in results[store]]) for store in stores)]
+        for title in results[stores[0]][0]
+    ]
+    return pages.table(["", *(TITLES[store] for store in stores)], rows)
 
 
 async def append_randomly(addresses: str, streams: int, per_second: int, seconds: int) -> None:
@@ -286,6 +308,8 @@ def main() -> None:
     parser.add_argument(
         "--scale", type=int, default=10, help="the seconds of tokens; the other loads are in proportion"
     )
+    parser.add_argument("--rounds", type=int, default=3)
+    pages.add_option(parser)
     parser.add_argument("--followers", type=int, metavar="STREAMS")
     parser.add_argument("--rate", type=int, default=500, help="with --followers, the appends per second")
     parser.add_argument("--append-to", help=argparse.SUPPRESS)
@@ -297,8 +321,10 @@ def main() -> None:
     if options.followers:
         uvloop.run(follow_many(options.followers, options.rate, options.scale))
         return
-    for store in options.stores.split(","):
-        uvloop.run(compare(store, options.scale))
+    table = compare(options.stores.split(","), options.scale, options.rounds)
+    print(table)
+    if options.docs:
+        pages.write(options.docs, "streams", table)
 
 
 if __name__ == "__main__":
