@@ -81,6 +81,8 @@ class ClusterTopology(TypedDict):
     """The Unix time in ms by which the reporting node expires records."""
     digest: str
     """A hash that identifies this topology."""
+    lineage: NotRequired[str]
+    """The digest of the cluster's first topology. A restored cluster has another than the original."""
     voters: list[str]
     """The members that decide the next epoch."""
     note: str

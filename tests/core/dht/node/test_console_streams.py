@@ -13,6 +13,7 @@ from node.console_support import page_of, restricted_page
 
 from agi.core.dht.node.http import console_streams
 from agi.core.dht.node.http.console_source import NodeSource
+from agi.core.dht.protocol.formats.streams import as_loaded
 
 
 async def paged(page, view, **query):
@@ -29,9 +30,13 @@ async def paged(page, view, **query):
 @pytest.mark.parametrize("limits", [{}, {"max_length": 100}, {"max_length": 7}, {"max_bytes": 9000}])
 async def test_the_pages_have_the_events_that_a_client_reads(server, limits):
     async with Cluster(1) as cluster:
-        stream = (await cluster.client()).stream("a:b", **limits)
+        client = await cluster.client()
+        stream = client.stream("a:b", **limits)
         for batch in range(9):
             await stream.append_many([f"{batch}.{number}".ljust(100).encode() for number in range(batch * 5)])
+            if batch % 3 == 1:  # The offsets then jump.
+                await asyncio.sleep(1)
+                await client.put("stream:a:b", as_loaded("stream:a:b", await client.get("stream:a:b")))
         async with stream.writer("model") as writer:
             await writer.write(b"last")
         events = [(each.offset, each.writer, each.value and each.value.decode()) async for each in stream.read()]

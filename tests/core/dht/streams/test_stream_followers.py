@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 
 import pytest
-from cluster import LOST
+from cluster import LOST, Cluster
 from streams.streams_support import cut_off, following, listed, values_of
 from waiting import until
 
 from agi.core.dht import AccessDenied, ClientClosed, EventsDropped, InvalidRequest, JobCancelled, JobFailed
 from agi.core.dht.client.streams import heads
+from agi.core.dht.protocol.formats.streams import as_loaded
 from agi.core.dht.protocol.wire.messages import Changes, Get, ReplicaRead
 
 
@@ -89,6 +91,47 @@ async def test_a_follower_notices_that_a_backup_has_replaced_its_stream(client, 
     await client.put("stream:s", backup)
     with pytest.raises(InvalidRequest, match="last offset"):
         await asyncio.wait_for(follower, 1)
+
+
+@pytest.mark.parametrize("in_transaction", [False, True])
+async def test_a_restored_stream_reuses_no_offset(client, in_transaction):
+    """E11: the reader that has seen the lost event would skip the first new one."""
+    stream = client.stream("s")
+    saved = await stream.append(b"saved")
+    backup = await client.get("stream:s")
+    lost = await stream.append(b"lost")
+    async with Cluster(4) as other:
+        copy = await other.client()
+        await copy.put("stream:s", backup)
+        stream = copy.stream("s")
+        seen, follower = following(stream, saved)
+        await asyncio.sleep(1)
+        append = partial(stream.append_many, [b"1", b"2"])
+        last = await (copy.transact(lambda tx: append()) if in_transaction else append())
+        assert await stream.append(b"3") == last + 1
+        await stream.close()
+        await follower
+        assert [(each.offset, each.value) for each in seen] == [(last - 1, b"1"), (last, b"2"), (last + 1, b"3")]
+        for events in (stream.read(lost), stream.follow(lost)):
+            with pytest.raises(EventsDropped, match="restored"):
+                await values_of(events)
+
+
+@pytest.mark.parametrize("has_jumped", [False, True])
+async def test_a_writer_does_not_continue_after_events_that_a_load_has_removed(client, has_jumped):
+    """E11."""
+    stream = client.stream("s")
+    with pytest.raises(EventsDropped, match="restored"):
+        async with stream.writer("w") as writer:
+            backup = await client.get("stream:s")
+            await writer.write(b"lost")
+            await writer.flush()
+            await asyncio.sleep(1)
+            await client.put("stream:s", as_loaded("stream:s", backup))
+            if has_jumped:
+                await stream.append(b"other")
+            await writer.write(b"late")
+    assert b"late" not in await values_of(stream.read())
 
 
 async def test_a_follower_waits_through_an_outage(cluster, client, route):

@@ -13,9 +13,10 @@ from cluster import LOST, Cluster
 from streams.streams_support import chores_done, collect_orphans, head_in, listed, referenced_chunks, stored_chunks
 
 from agi.core.dht import EventsDropped, FenceRejected
+from agi.core.dht.client.api.parts import entries_of
 from agi.core.dht.client.streams import store
 from agi.core.dht.protocol.formats.chunked_list import count_of
-from agi.core.dht.protocol.formats.streams import encode, size_of
+from agi.core.dht.protocol.formats.streams import as_loaded, encode, size_of
 from agi.core.dht.protocol.wire.messages import Update, UpdateReply
 from lab.swarm import knobs
 from lab.swarm.stream_model import StreamModel
@@ -36,9 +37,14 @@ class Model:
     def __init__(self):
         self.values = {}
         self.max_length = self.max_bytes = 0
+        self.lost = []
+        """The offsets of the events that restores have lost."""
+        self.is_restored = False
 
     def append(self, values, last, max_length=None, max_bytes=None):
-        assert not self.values or last == max(self.values) + len(values)
+        assert not self.values or (last != max(self.values) + len(values)) == self.is_restored
+        assert last - len(values) >= max(self.lost, default=0)
+        self.is_restored = False
         self.values |= enumerate(values, last - len(values) + 1)
         self.max_length = self.max_length if max_length is None else max_length
         self.max_bytes = self.max_bytes if max_bytes is None else max_bytes
@@ -50,12 +56,24 @@ class Model:
 
 
 async def check_reads(stream, model, rng):
-    first, last = min(model.values), max(model.values)
-    after = rng.choice((0, first - 1, rng.randint(first, last)))
+    first = min(model.values)
+    after = rng.choice((0, first - 1, rng.choice([*model.values])))
     expected = {offset: value for offset, value in model.values.items() if offset > after}
     assert {event.offset: event.value async for event in stream.read(after)} == expected
-    with pytest.raises(EventsDropped):
-        await listed(stream.read(first - rng.choice((2, 2, 9))))
+    for gone in (first - rng.choice((2, 2, 9)), *model.lost):
+        with pytest.raises(EventsDropped):
+            await listed(stream.read(gone))
+
+
+async def lose_an_event(client, model):
+    """Does to the stream what `dump` and `load` do, with an append in between."""
+    await chores_done(client)
+    dump = {each.key: each.value async for whole in client.iterate_whole() for each in entries_of(whole)}
+    model.lost.append(await client.stream("s").append(b"lost"))
+    await chores_done(client)
+    await client.put_many({key: as_loaded(key, value) for key, value in dump.items()})
+    await asyncio.sleep(0.002)
+    model.is_restored = True
 
 
 async def run_model(seed, monkeypatch, steps=150):
@@ -75,6 +93,8 @@ async def run_model(seed, monkeypatch, steps=150):
     async with Cluster(1, factor=1) as cluster:
         client = await cluster.client()
         for _ in range(steps):
+            if seed % 2 and model.values and not held and rng.random() < 0.1:
+                await lose_an_event(client, model)
             limits = {}
             if rng.random() < 0.04:
                 limits = {"max_length": rng.choice((0, 0, 3, 40)), "max_bytes": rng.choice((0, 0, 70, 2000))}
@@ -95,7 +115,7 @@ async def run_model(seed, monkeypatch, steps=150):
         head = await head_in(client, "s")
         assert len(head.segments) <= 2 * FOLD * (1 + max(each.level for each in head.segments))
         assert head.size - model.size() <= (size_of(head.segments[0]) if head.segments[0].level < 2 else 0)
-        if held or rng.getrandbits(1):
+        if held or model.lost or rng.getrandbits(1):
             await collect_orphans(cluster)
         assert await stored_chunks(client) == await referenced_chunks(client, "s")
         await check_reads(stream, model, rng)
@@ -103,7 +123,7 @@ async def run_model(seed, monkeypatch, steps=150):
 
 @pytest.mark.parametrize("seed", [0, 1, *(pytest.param(each, marks=pytest.mark.heavy) for each in range(2, 12))])
 async def test_a_stream_behaves_like_a_list(seed, monkeypatch):
-    """E6, E8."""
+    """E6, E8, and with odd seeds E11."""
     with knobs.applied(SMALL):
         await run_model(seed, monkeypatch)
 

@@ -93,6 +93,10 @@ MUTANTS = {
             cluster, client, "submit", False
         ),
     ),
+    "E11": (
+        (commands, "_jump_if_restored", lambda head, lineage, now_ms: None),
+        lambda _, client, __: followers.test_a_restored_stream_reuses_no_offset(client, False),
+    ),
 }
 
 

@@ -18,7 +18,18 @@ from security.custom_roles_support import _order
 from streams.streams_support import chores_done, following, stored_chunks, values_of
 from waiting import HANG_S, until
 
-from agi.core.dht import TEXT, AccessDenied, BatchError, FenceRejected, JobFailed, Json, ReadOnly, SyncDHTClient, cli
+from agi.core.dht import (
+    TEXT,
+    AccessDenied,
+    BatchError,
+    EventsDropped,
+    FenceRejected,
+    JobFailed,
+    Json,
+    ReadOnly,
+    SyncDHTClient,
+    cli,
+)
 from agi.core.dht.client.streams import heads, store
 from agi.core.dht.local import LocalCluster
 from agi.core.dht.protocol.roles import Role, RoleCommand
@@ -33,6 +44,14 @@ def fill(client):
     for value in [*VALUES, b"secret"]:
         stream.append(value)
     return list(stream.read())
+
+
+def assert_restored(stream, events, lost):
+    assert list(stream.read()) == events
+    offset = stream.append(b"new")
+    assert [event.offset for event in stream.read(events[-1].offset)] == [offset]
+    with pytest.raises(EventsDropped):
+        list(stream.read(lost))
 
 
 def run(*words):
@@ -159,9 +178,9 @@ def test_dumps_snapshots_and_du_cover_a_streams_chunks(tmp_path, capsys):
         assert sizes["stream:"] > sum(map(len, VALUES)) > 100 * sizes["stream-part:"]
 
         run("dump", "stream:", "--to", dump, "--connect", state)
-        client.stream("s", max_length=5).append(b"later")
+        lost = client.stream("s", max_length=5).append(b"later")
         run("load", dump, "--connect", state)  # It must not share chunks with the stream that it replaces.
-        assert list(client.stream("s").read()) == events
+        assert_restored(client.stream("s"), events, lost)
         assert cli.main(["load", str(dump), "--prefix", "other:", "--connect", str(state)]) != 0
         assert "is a stream, which must be loaded without --prefix" in capsys.readouterr().err
 
@@ -169,8 +188,7 @@ def test_dumps_snapshots_and_du_cover_a_streams_chunks(tmp_path, capsys):
     run("restore", tmp_path / "backup", "--into", tmp_path / "restored")
     for directory, others in ((copy, []), (tmp_path / "restored", ["stream-part:own"])):
         with SyncDHTClient.open(directory, timeout=HANG_S) as client:
-            assert list(client.stream("s").read()) == events
-            assert client.stream("s").append(b"") == events[-1].offset + 1
+            assert_restored(client.stream("s"), events, lost)
             assert client.delete_prefix("stream:") == 1
             assert list(client.iterate_keys()) == others
 

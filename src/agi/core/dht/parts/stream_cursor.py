@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator
 from functools import partial
 from itertools import takewhile
 from typing import Any, NamedTuple, Protocol, TypeVar
@@ -92,37 +92,40 @@ class Cursor:
                 head = newer
 
     async def _walk(self, head: StreamHead) -> AsyncIterator[Page]:
-        if 0 < self.after < head.dropped:
+        if head.has_skipped(self.after):
+            raise EventsDropped(f"the stream was restored from a backup that lacks the event at offset {self.after}")
+        start = head.number_of(self.after) if self.after else head.dropped
+        if start < head.dropped:
             raise self._dropped_error()
-        start = self.after or head.dropped
-        # The segments to visit, the next one last, and the offset and byte position at which that one begins.
+        # The segments to visit, the next one last, and the event number and byte position at which that one begins.
         stack: list[Segment] = []
-        offset, position = head.end, head.size
+        number, position = head.end, head.size
         for segment in reversed(head.segments):
-            if offset <= start:
+            if number <= start:
                 break
             stack.append(segment)
-            offset -= segment.count
+            number -= segment.count
             position -= size_of(segment)
 
         chunks = _ReadAhead(self._read_chunks, stack)
         while stack:
             segment = stack.pop()
             end_position = position + size_of(segment)
-            is_skipped = offset + segment.count <= start or (not self.after and end_position <= head.dropped_bytes)
+            is_skipped = number + segment.count <= start or (not self.after and end_position <= head.dropped_bytes)
             if not is_skipped:
                 if segment.level > PIECE:
                     stack += reversed(segments_in(await chunks.get(segment)))
                     continue
                 events = segment.members if segment.level == MEMBERS else events_in(await chunks.get(segment))
-                skipped = max(0, start - offset)
+                skipped = max(0, start - number)
                 dropped = count_starting_within(events, head.dropped_bytes - position)
                 if self.after and dropped > skipped:
                     raise self._dropped_error()
-                if (first := max(skipped, dropped)) < segment.count:
-                    self.after = offset + segment.count
-                    yield Page(offset + first + 1, events[first:])
-            offset += segment.count
+                first = max(skipped, dropped)
+                for page in _split_at_jumps(head, number + first, events[first:]):
+                    self.after = page.offset + len(page.events) - 1
+                    yield page
+            number += segment.count
             position = end_position
 
     def _dropped_error(self) -> EventsDropped:
@@ -133,6 +136,18 @@ class Cursor:
 
     async def _read(self, read: Callable[[float | None], Awaitable[T]]) -> T:
         return await (retry_in_outage(read, self.retry_s) if self.retry_s else read(None))
+
+
+def _split_at_jumps(head: StreamHead, number: int, events: list[bytes]) -> Iterator[Page]:
+    """Yields the events that follow the one with this number."""
+    for jump in head.jumps:
+        count = head.number_of(jump.last) - number
+        if 0 < count < len(events):
+            yield Page(head.offset_of(number + 1), events[:count])
+            number += count
+            events = events[count:]
+    if events:
+        yield Page(head.offset_of(number + 1), events)
 
 
 class _ReadAhead:

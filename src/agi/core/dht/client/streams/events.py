@@ -20,7 +20,8 @@ class StreamEvent(NamedTuple, Generic[Value]):
     """An event of a stream.
 
     Attributes:
-        offset: its position, which is one above that of the previous event. Pass it as `after` to resume.
+        offset: its position, which is one above that of the previous event, unless the stream was restored from a
+            backup in between. Pass it as `after` to resume.
         value: None if `begins` is true.
         writer: the name of its writer, or an empty string if it is from `append`.
         begins: marks the start of a writer, which replaces any earlier writer of that name.

@@ -93,8 +93,9 @@ class Stream(Unsendable, Generic[Value]):
     def read(self, after: int | None = None) -> AsyncGenerator[StreamEvent[Value], None]:
         """Yields the events that are stored now, from the one after the offset `after`, or else from the oldest.
 
-        Raises EventsDropped if the next event is gone, because of the stream's limits, its TTL or its deletion. Raises
-        InvalidRequest if `after` is beyond the last event, InvalidValue, and Unavailable.
+        Raises EventsDropped if the next event is gone, because of the stream's limits, its TTL or its deletion, or if a
+        restore has lost the event at `after`. Raises InvalidRequest if `after` is beyond the last event, InvalidValue,
+        and Unavailable.
         """
         return self._decoded(stored_pages(self, after))
 

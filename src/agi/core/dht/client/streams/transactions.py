@@ -49,7 +49,7 @@ async def append_in(tx: Transaction, store: StreamStore, events: list[bytes]) ->
         value = written.value
 
     segments, chunks = ([], {}) if fit_inline(events) else store.pack(events)
-    command = Append([] if segments else events, segments, len(events[-1]), store.settings)
+    command = Append([] if segments else events, segments, len(events[-1]), store.settings, lineage=store.lineage())
     outcome = apply(value, command, now_ms, in_transaction=True)
     assert outcome.value is not None
     tx.put(store.key, outcome.value, outcome.ttl_ms / 1000 if outcome.ttl_ms else None)

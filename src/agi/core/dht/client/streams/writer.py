@@ -126,9 +126,9 @@ class StreamWriter(Unsendable, Generic[Value]):
     async def flush(self) -> None:
         """Waits until all events that were written so far are stored.
 
-        Raises FenceRejected if a later writer has this name, StreamClosed, EventsDropped if the stream was deleted or
-        has expired, StorageFull, and Unavailable or OutcomeUnknown after the writer's timeout. The stream then has
-        the writer's events up to some point, and the writer accepts no more.
+        Raises FenceRejected if a later writer has this name, StreamClosed, EventsDropped if the stream was deleted, has
+        expired or was restored without the writer's last events, StorageFull, and Unavailable or OutcomeUnknown after
+        the writer's timeout. The stream then has a prefix of the writer's events, and the writer accepts no more.
         """
         self._collect()
         wanted = self._written

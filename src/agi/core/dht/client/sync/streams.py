@@ -44,9 +44,9 @@ class SyncStreamWriter(SyncWrapper[StreamWriter[Value]], Generic[Value]):
     def flush(self) -> None:
         """Waits until all events that were written so far are stored.
 
-        Raises FenceRejected if a later writer has this name, StreamClosed, EventsDropped if the stream was deleted or
-        has expired, StorageFull, and Unavailable or OutcomeUnknown after the writer's timeout. The stream then has the
-        writer's events up to some point, and the writer accepts no more.
+        Raises FenceRejected if a later writer has this name, StreamClosed, EventsDropped if the stream was deleted, has
+        expired or was restored without the writer's last events, StorageFull, and Unavailable or OutcomeUnknown after
+        the writer's timeout. The stream then has a prefix of the writer's events, and the writer accepts no more.
         """
         self._call(self._inner.flush())
 
@@ -103,8 +103,9 @@ class SyncStream(ReopenedAfterFork[Stream[Value]], Generic[Value]):
     def read(self, after: int | None = None) -> Generator[StreamEvent[Value], None, None]:
         """Yields the events that are stored now, from the one after the offset `after`, or else from the oldest.
 
-        Raises EventsDropped if the next event is gone, because of the stream's limits, its TTL or its deletion. Raises
-        InvalidRequest if `after` is beyond the last event, InvalidValue, and Unavailable.
+        Raises EventsDropped if the next event is gone, because of the stream's limits, its TTL or its deletion, or if a
+        restore has lost the event at `after`. Raises InvalidRequest if `after` is beyond the last event, InvalidValue,
+        and Unavailable.
         """
         return self._decoded(stored_pages(self._inner, after))
 

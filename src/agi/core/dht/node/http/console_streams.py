@@ -99,8 +99,9 @@ async def newest_events(viewer: Viewer) -> dict[str, Any]:
             reads = _Reads(viewer.source, key, _Budget(READ_BYTES if count > 1 else math.inf))
             events = await _events(reads, head, last, count, EVENT_CHARACTERS)
             break
-    has_older = len(events) == count and last - count > head.dropped
-    return {"stream": described(key, head, None), "events": events, "next": str(last - count) if has_older else ""}
+    older = head.number_of(last) - count
+    following = str(head.offset_of(older)) if len(events) == count and older > head.dropped else ""
+    return {"stream": described(key, head, None), "events": events, "next": following}
 
 
 async def _events(reads: _Reads, head: StreamHead, last: int, count: int, characters: int) -> list[Row]:
@@ -118,8 +119,8 @@ async def _events(reads: _Reads, head: StreamHead, last: int, count: int, charac
                 break
         return rows[::-1]
 
-    if last <= head.dropped:
+    if head.number_of(last) <= head.dropped:
         return []
     with suppress(EventsDropped):  # Then the oldest event is one of these.
-        return await read(max(head.dropped, last - count))
+        return await read(head.offset_of(max(head.dropped, head.number_of(last) - count)))
     return await read(0)

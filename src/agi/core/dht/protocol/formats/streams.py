@@ -11,6 +11,7 @@ Structs are stored as arrays. Their fields keep their positions, and a new one g
 
 from __future__ import annotations
 
+import contextlib
 import re
 import zlib
 
@@ -24,6 +25,8 @@ HEAD_PREFIX = "stream:"
 CHUNK_PREFIX = "stream-part:"
 OFFSETS_PER_MS = 1024
 """A stream's offsets start at its creation time multiplied by this, which stays below 2^53 until the year 2248."""
+LOADED = "loaded"
+"""Takes the place of a head's lineage when it is imported, perhaps into the cluster that it came from."""
 RANDOM_BYTES = 8
 SIZE_START = 1 + RANDOM_BYTES
 
@@ -60,20 +63,31 @@ class Retention(msgspec.Struct, array_like=True, gc=False):
     max_bytes: int = 0
 
 
+class Jump(msgspec.Struct, array_like=True, gc=False):
+    """The `length` offsets after `last` are skipped, because events that a restore has lost may have had them (E11)."""
+
+    last: int
+    length: int
+
+
 class StreamHead(msgspec.Struct, array_like=True):
     """The head record of a stream. An event's size is that of its encoding.
 
     Chunks are never rewritten, so the first ones may still contain events that the stream has dropped.
 
+    Events have consecutive numbers. They equal the offsets since the last jump, and each jump raises the earlier ones.
+
     Attributes:
         origin: the offset before the stream's first event. It distinguishes streams that have had the same name.
-        base: the offset before the first event in `segments`.
+        base: the number before the first event in `segments`.
         end: the offset of the last event.
         size: the size of all events in `segments`.
-        dropped: the events up to this offset are dropped.
+        dropped: the events up to this number are dropped.
         dropped_bytes: so are those that start within this many bytes from the start of `segments`.
         forgotten: no writer that is missing from `writers` has an event above this offset.
         compacting_ms: when a client was asked to compact the head, or 0 if it has done so.
+        lineage: that of the cluster in which the last event was appended, LOADED, or empty if it is unknown.
+        jumps: the oldest first.
     """
 
     origin: int
@@ -88,6 +102,21 @@ class StreamHead(msgspec.Struct, array_like=True):
     writers: dict[str, OpenWriter] = {}
     forgotten: int = 0
     compacting_ms: int = 0
+    lineage: str = ""
+    jumps: list[Jump] = []
+
+    def number_of(self, offset: int) -> int:
+        return offset + sum(jump.length for jump in self.jumps if offset <= jump.last)
+
+    def offset_of(self, number: int) -> int:
+        for jump in reversed(self.jumps):
+            if number <= jump.last + jump.length:
+                number -= jump.length
+        return number
+
+    def has_skipped(self, offset: int) -> bool:
+        """The offset just below an event's does not count, because a reader may start after it to get that event."""
+        return any(jump.last < offset < jump.last + jump.length for jump in self.jumps)
 
 
 encode = msgspec.msgpack.Encoder().encode
@@ -107,6 +136,14 @@ def head_of(value: bytes) -> StreamHead:
         return _decode_head(value[len(MARK) :])
     except UNREADABLE as error:
         raise StorageCorrupt(f"the head record of a stream cannot be decoded: {error}") from None
+
+
+def as_loaded(key: str, value: bytes) -> bytes:
+    """Returns the value that an import stores for a key, which differs only for a stream's head record (E11)."""
+    if key.startswith(HEAD_PREFIX) and value.startswith(MARK):
+        with contextlib.suppress(StorageCorrupt):
+            return pack_head(msgspec.structs.replace(head_of(value), lineage=LOADED))
+    return value
 
 
 def chunk_segment(level: int, count: int, size: int, random: bytes) -> Segment:

@@ -1,4 +1,4 @@
-"""The commands that change the head record of an event stream (E1 to E9 in design/protocol.md).
+"""The commands that change the head record of an event stream (E1 to E11 in design/protocol.md).
 
 The key's coordinator applies a command like an increment: at most once (R4), and together with others in one round. In
 a transaction, the client applies it. protocol/formats/streams.py has the stored format.
@@ -20,6 +20,7 @@ from agi.core.dht.protocol.formats.chunked_list import FOLD, MEMBERS, PIECE, Seg
 from agi.core.dht.protocol.formats.streams import (
     OFFSETS_PER_MS,
     SIZE_START,
+    Jump,
     OpenWriter,
     StreamHead,
     head_of,
@@ -77,13 +78,19 @@ class WriterPosition(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Append(msgspec.Struct, array_like=True, tag=0):
-    """Appends inline events, or chunks that are already stored. `last_size` is the size of the last event."""
+    """Appends inline events, or chunks that are already stored.
+
+    Attributes:
+        last_size: the size of the last event.
+        lineage: that of the cluster, or empty if the sender knows the topology only from an older node.
+    """
 
     events: list[bytes]
     chunks: list[Segment]
     last_size: int
     settings: Settings
     writer: WriterPosition | None = None
+    lineage: str = ""
 
 
 class Replacement(msgspec.Struct, array_like=True):
@@ -214,6 +221,7 @@ def apply(value: bytes | None, command: Command, now_ms: int, *, in_transaction:
             return Outcome(value, earlier_result)
         if command.events and not in_transaction and _inline_bytes(head) > INLINE_BYTES_MAX:
             return Outcome(value, HEAD_FULL)
+        _jump_if_restored(head, command.lineage, now_ms)
         _append(head, command, now_ms)
         result = head.end
         ttl_ms = _ttl_ms(head, now_ms)
@@ -272,6 +280,8 @@ def _check_writer(head: StreamHead, position: WriterPosition) -> int | None:
     """Returns None if a writer's batch is new, and its writer is the current one of its name (E2 to E4)."""
     if 0 < position.first <= head.origin:
         raise EventsDropped("the stream was deleted or has expired since this writer began")
+    if position.first and (position.after > head.end or head.has_skipped(position.after)):
+        raise EventsDropped("the stream was restored from a backup that lacks events of this writer")
     current = head.writers.get(position.name)
     if current is None:
         return WRITER_UNKNOWN if head.forgotten > position.after else None
@@ -299,6 +309,18 @@ def _make_room_for_writer(head: StreamHead, now_ms: int) -> None:
 
 def _forget_writer(head: StreamHead, name: str) -> None:
     head.forgotten = max(head.forgotten, head.writers.pop(name).last)
+
+
+def _jump_if_restored(head: StreamHead, lineage: str, now_ms: int) -> None:
+    """Makes a restored stream continue where a new one would start, above all offsets that it may have lost (E11)."""
+    length = now_ms * OFFSETS_PER_MS - head.end
+    if lineage and head.lineage not in ("", lineage) and length > 0:
+        head.jumps = [each for each in head.jumps if head.number_of(each.last) >= head.dropped]
+        head.jumps.append(Jump(head.end, length))
+        head.base += length
+        head.dropped += length
+        head.end += length
+    head.lineage = lineage or head.lineage
 
 
 def _append(head: StreamHead, command: Append, now_ms: int) -> None:
