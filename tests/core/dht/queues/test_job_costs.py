@@ -16,7 +16,7 @@ from still_time import StillLoop
 
 from agi.core.dht import StorageFull
 from agi.core.dht.client.api.queue_store import ClientQueueStore
-from agi.core.dht.client.jobs import dependencies
+from agi.core.dht.client.jobs import dependencies, submissions
 from agi.core.dht.jobs import blocked, gates
 from agi.core.dht.queues.keys import QueueKeys
 from agi.core.dht.queues.store import QueueStore
@@ -131,6 +131,27 @@ async def test_all_to_all_layers_cost_in_proportion_to_their_edges(cluster: Clus
             assert await queue.work(lambda _: asyncio.sleep(0.3), idle=0) == 2 * size
         per_edge.append(counts.total() / size**2)
     assert per_edge[1] < per_edge[0]
+
+
+@in_virtual_time()
+async def test_reading_the_inputs_of_a_finished_join_may_outlast_the_timeout(cluster: Cluster) -> None:
+    queue = (await cluster.client()).queue("film")
+    keys = [f"frame {number}" for number in range(60)]
+
+    async def submit_join(frames, if_changed):
+        stop_delaying = cluster.rule(lambda *_: [0.01])
+        with mock.patch.object(gates, "PAGE", 1), mock.patch.object(submissions, "PAGE", 1):
+            join = await queue.submit(b"", key="join", after=frames, if_changed=if_changed, timeout=1)
+        stop_delaying()
+        return (await join.status()).state
+
+    frames = await queue.submit_many([b"day"] * len(keys), keys=keys)
+    await queue.submit(b"", key="join", after=frames)
+    assert await queue.work(echo, idle=0) == len(keys) + 1
+    assert await submit_join(frames, "raise") == "done"
+    frames[0] = await queue.submit(b"dusk", key=keys[0], if_changed="rerun")
+    assert await submit_join(frames, "rerun") == "waiting"
+    assert await queue.work(echo, idle=0) == 2
 
 
 @in_virtual_time()

@@ -34,6 +34,7 @@ from agi.core.dht.jobs.digests import Inputs
 from agi.core.dht.jobs.gates import (
     DEPENDENCY_OVERHEAD,
     DIGEST_OVERHEAD,
+    PAGE,
     Dependency,
     Gate,
 )
@@ -102,9 +103,14 @@ class JobOptions:
         return sum(len(each.queue.encode()) + overhead for each in self.after)
 
     @property
+    def has_many_inputs(self) -> bool:
+        """Whether reading the dependencies takes several requests, which may outlast the timeout of a transaction."""
+        return len(self.after) > PAGE
+
+    @property
     def reads_first(self) -> bool:
-        """Whether the jobs must pass `Submitter.without_existing`, which finds those to retry."""
-        return self.retry
+        """Whether the jobs must pass `Submitter.without_existing`, which finds those to retry and checks inputs."""
+        return self.retry or self.has_many_inputs
 
     def gate(self, body: bytes, watched: Sequence[Dependency] = ()) -> Gate:
         digests = [*self.digests] if any(self.digests) else []
@@ -151,6 +157,8 @@ class Submitter:
         """For the entry id of a new job, the inputs that the stored job with its key has found."""
         self.written: list[Dependency] = []
         """The jobs with keys that a transaction has created or replaced, even if it has not committed."""
+        self._checked: dict[bytes, JobRecord] = {}
+        """The stored jobs with many inputs that `without_existing` has just checked, by the entries of the new ones."""
 
     def of_queue(self, name: str) -> Submitter:
         """Returns a new submitter with the same store, for any queue."""
@@ -198,7 +206,9 @@ class Submitter:
         refused = {}
         for page in pages(jobs, KEYS_PER_READ):
             found = await records.read([job_id_of(job.id) for job in page])
-            await self._check_inputs({job.id: old for job in page if (old := found[job_id_of(job.id)])}, options, tx)
+            olds = {job.id: old for job in page if (old := found[job_id_of(job.id)])}
+            await self._check_inputs(olds, options, tx)
+            self._checked = olds if options.has_many_inputs else {}
             dead = []
             for job in page:
                 comparison.retried.pop(job.id, None)
@@ -302,7 +312,7 @@ class Submitter:
             found |= await tx.get_many(page)
         self._fresh.difference_update(job.id for job in jobs)
         olds = {keys[key].id: record_of(value) for key, value in found.items() if value is not None}
-        await self._check_inputs(olds, options, tx)
+        await self._check_inputs({job: old for job, old in olds.items() if old != self._checked.get(job)}, options, tx)
         verdicts = {job.id: self._verdict(job, olds[job.id]) for job in jobs if job.id in olds}
         self._refuse({entry: olds[entry] for entry, verdict in verdicts.items() if verdict is Verdict.REFUSE})
         new = []
