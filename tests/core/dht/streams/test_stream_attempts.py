@@ -161,3 +161,33 @@ def test_a_thread_that_outlives_its_attempt_cannot_replace_the_retrys_events(tmp
         client.queue("q").work(answer, idle=0)
         assert blocking_until(lambda: errors) == [FenceRejected]
         assert [event.value for event in client.stream("s").read()] == [None, b"new"]
+
+
+@pytest.mark.parametrize("ending", ["return", "done"])
+async def test_an_old_attempt_cannot_end_the_job_during_its_retry(cluster, client, ending):
+    """E12: its result arrives during the retry, whose followers would end with half of the text."""
+    old = await cluster.client(host="old")
+    queue = old.queue("q", lease=1)
+    heals = []
+
+    async def cut_off_at_the_end(body):
+        await write(old.stream("s"), b"old")
+        heals.append(cut_off(cluster, "old"))
+        if ending == "done":
+            await queue.current_job().done(b"old")
+        return b"old"
+
+    async def live(body):
+        async with client.stream("s").writer("w") as writer:
+            await writer.write(b"new")
+            heals[0]()
+            await asyncio.sleep(20)
+            await writer.write(b"end")
+        return b"new"
+
+    job = await client.queue("q").submit(b"")
+    async with working(queue, cut_off_at_the_end):
+        await until(lambda: heals)
+        async with working(client.queue("q"), live):
+            shown = await values_of(client.stream("s").follow(until=job))
+    assert (shown, await job.result()) == ([None, b"old", None, b"new", b"end"], b"new")

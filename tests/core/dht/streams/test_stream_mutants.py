@@ -13,6 +13,7 @@ from streams import test_stream_model as model
 from streams import test_stream_writers as writers
 
 from agi.core.dht import DHTError
+from agi.core.dht.client.jobs.attempts import Attempt
 from agi.core.dht.client.streams import store, stream, writer
 from agi.core.dht.parts import stream_cursor as cursor
 from agi.core.dht.protocol.formats import chunked_list
@@ -96,6 +97,12 @@ MUTANTS = {
     "E11": (
         (commands, "_jump_if_restored", lambda head, lineage, now_ms: None),
         lambda _, client, __: followers.test_a_restored_stream_reuses_no_offset(client, False),
+    ),
+    "E12": (
+        (Attempt, "_is_overtaken", lambda self, record: False),
+        lambda cluster, client, _: attempts.test_an_old_attempt_cannot_end_the_job_during_its_retry(
+            cluster, client, "return"
+        ),
     ),
 }
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection
 from contextlib import suppress
-from functools import partial
 
 from msgspec.structs import replace
 
@@ -31,6 +30,7 @@ class Attempt:
 
     Attributes:
         cancelled: whether the job is known to have been cancelled.
+        has_writer: whether it has opened a stream's writer, whose events a later attempt replaces (E12).
         next_entry: the entry that the job gets if this attempt puts it behind a gate again.
         serial: is less than that of each submission that the job's function makes.
         origin: what a job with a key has found in its dependencies at the start of this attempt (J21).
@@ -51,6 +51,7 @@ class Attempt:
         self._check_lease = check_lease
         self._steps = steps
         self.cancelled = False
+        self.has_writer = False
         self.next_entry = b""
         self.serial = next_serial()
         self.origin: Origin | None = None
@@ -119,16 +120,27 @@ class Attempt:
         await self._change(lambda each: each.with_progress(attempt_id_of(self.job), encoded))
 
     async def finish(self, result: Result) -> None:
-        """Stores the result, unless the job has an outcome already."""
-        finished = partial(JobRecord.finished, origin=self.origin)
+        """Stores the result, unless the job has an outcome already. Raises JobLost (E12)."""
+
+        def finished(record: JobRecord, stored: Result) -> JobRecord:
+            return record if self._is_overtaken(record) else record.finished(stored, self.origin)
+
         record, version = await self._records.finish(self._latest_record, result, finished)
         self.note(record)
+        if record is not None and self._is_overtaken(record):
+            raise self._overtaken_error()
         if record is not None and record.is_pending:
             await transact_when_possible(self._client, self._withhold_stored)
         if record is not None and record.state == "cancelled":  # Acknowledging the job would drop its body.
             await self._steps.keep_bodies([(self.job.stored, record)])
         if record is not None and self._records.large_result_key(record):
             self._steps.store.later(align_result_ttl(self._client, self._records, record, version))
+
+    def _is_overtaken(self, record: JobRecord) -> bool:
+        return self.has_writer and record.is_pending and record.last_attempt != attempt_id_of(self.job)
+
+    def _overtaken_error(self) -> JobLost:
+        return JobLost(f"a later attempt of job {self.job.name} has started, which replaces the events of this one")
 
     async def _withhold_stored(self, tx: Transaction) -> None:
         value = await tx.get(self._key)
@@ -175,6 +187,8 @@ class Attempt:
             raise self.cancellation()
         if not record.is_pending and not is_repeat:
             raise JobLost(f"job {self.job.name} was already finished by another attempt")
+        if self._is_overtaken(record):
+            raise self._overtaken_error()
         result, values = self._records.split_result(record, result)
         for key, large in values.items():
             tx.put(key, large, record.keep_s + RESULT_OUTLIVES_S)

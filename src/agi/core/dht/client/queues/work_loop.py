@@ -313,7 +313,10 @@ class WorkLoop:
             await attempt.give_up(str(failure), failure.traceback)
         if attempt is None or delivery.result is None or failure is not None:
             return failure
-        await outcome_of(worker.finish(attempt.finish(delivery.result)))
+        try:
+            await outcome_of(worker.finish(attempt.finish(delivery.result)))
+        except JobLost as error:
+            return error.message
         return "it was cancelled" if attempt.cancelled else None
 
     async def _call(self, delivery: Delivery) -> DescribedFailure | str | None:

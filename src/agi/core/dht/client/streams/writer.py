@@ -72,6 +72,8 @@ class StreamWriter(Unsendable, Generic[Value]):
         if self._position.id:
             raise InvalidRequest("a writer can be opened only once: call `writer` again")
         self._job = calling_job()
+        if self._job is not None and self._job.attempt is not None:
+            self._job.attempt.has_writer = True
         core = self._store.core
         deadline = core.clock.monotonic() + self._timeout_s
         while True:

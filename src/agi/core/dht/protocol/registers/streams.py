@@ -1,4 +1,4 @@
-"""The commands that change the head record of an event stream (E1 to E11 in design/protocol.md).
+"""The commands that change the head record of an event stream (E1 to E9 and E11 in design/protocol.md).
 
 The key's coordinator applies a command like an increment: at most once (R4), and together with others in one round. In
 a transaction, the client applies it. protocol/formats/streams.py has the stored format.
