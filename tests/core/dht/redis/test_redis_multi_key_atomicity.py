@@ -15,6 +15,9 @@ from redis_callers import Caller
 
 from agi.core.dht.client.extension import core_of
 from agi.core.dht.coordinator.transactions import IntentResolver
+from agi.core.dht.node import held_requests
+from agi.core.dht.protocol.access import ENDS_CHANNEL, PAUSE_NOTICE, PUBLISH, Permissions, denies_query
+from agi.core.dht.protocol.wire.messages import Query
 from agi.core.dht.redis.commands import batched
 from agi.core.dht.redis.commands.batched import ATOMIC_DELETE_BYTES_MAX
 from agi.core.dht.redis.engine import snapshots, starved_reads
@@ -159,7 +162,7 @@ async def test_a_read_shows_no_write_without_an_earlier_one(
     async with Cluster(nodes) as cluster:
         ask = await port_of(cluster, 0)
         port = ask if through == "own" else await port_of(cluster, 1)
-        if through == "native":  # No notice reaches it.
+        if through == "native":  # No notice reaches the port, so only the nodes can pause its writers.
             cluster.node(1).on_pubsub = None
         cluster.network.policy = lambda *_: [rng.choice((0.0002, 0.0002, 0.002))]
         is_reading = True
@@ -171,15 +174,11 @@ async def test_a_read_shows_no_write_without_an_earlier_one(
                 await writer(second.format(number, count))
 
         writing = asyncio.gather(*map(write, range(writers)))
-        may_be_refused = through == "native" and writers > 1
-        with patch.object(snapshots, "STEP_S", 0.2 if may_be_refused else STEP_S):
-            replies = [(await ask.together(command))[0] for _ in range(8)]
+        replies = [(await ask.together(command))[0] for _ in range(8)]
         is_reading = False
         await writing
 
         for reply in replies:
-            if may_be_refused and str(reply).startswith("LOADING timed out, because these keys keep changing"):
-                continue
             numbers = [int(value or 0) for value in reply[: len(keys)]]
             assert {reading - count for count, reading in zip(numbers[::2], numbers[1::2], strict=True)} <= {0, 1}
         readings = await snapshots._Collect.read(core_of(ask.client), keys[1::2], 1)
@@ -226,6 +225,47 @@ async def test_a_pause_at_another_port_ends_with_its_read_or_soon_after(is_end_l
                 cluster.node(1).on_pubsub = None
         await write
         assert now() - began == pytest.approx(starved_reads.PAUSE_S if is_end_lost else 0.05, abs=0.03)
+
+
+@pytest.mark.parametrize("is_direct", [False, True])
+@pytest.mark.parametrize("is_end_lost", [False, True])
+async def test_a_native_write_waits_for_the_end_of_a_pause(is_direct: bool, is_end_lost: bool) -> None:
+    async with Cluster(4) as cluster:
+        ask = await port_of(cluster, 0)
+        native = await cluster.client()
+        await native.put("a", b"old")
+        async with ask.session.port.starved_reads.pause_writes(["a", "b"]):
+            await asyncio.sleep(0.01)
+            write = asyncio.create_task(native.put("a", b"new", consistency="QUORUM" if is_direct else "ALL"))
+            await ask.client.put("unrelated", b"v")
+            await asyncio.sleep(held_requests.PAUSE_S if is_end_lost else 0.02)
+            assert await ask.client.get("a") == (b"new" if is_end_lost else b"old")
+        await asyncio.sleep(0.02)
+        assert write.done()
+        assert await native.get("a") == b"new"
+
+
+async def test_a_read_finds_a_gap_between_the_heartbeats_of_many_native_writers() -> None:
+    rng = random.Random(1)
+    keys = [f"beat{number}" for number in range(200)]
+    async with Cluster(4) as cluster:
+        ask = await port_of(cluster, 0)
+        native = await cluster.client()
+        cluster.network.policy = lambda *_: [rng.choice((0.001, 0.003))]
+        reading = asyncio.create_task(ask.together(" ".join(["MGET", *keys])))
+        async with asyncio.TaskGroup() as beats:
+            while not reading.done():  # No writer waits for another.
+                beats.create_task(native.put(rng.choice(keys), b"v"))
+                await asyncio.sleep(0.0005)
+        (reply,) = reading.result()
+        assert set(reply) == {None, b"v"}
+
+
+def test_only_a_writer_of_keys_may_pause_their_writers() -> None:
+    ada = Permissions((b"",), (PAUSE_NOTICE, b"ada:"))
+    for key, is_denied in (b"ada:1", False), (b"bob:1", True):
+        notice = ENDS_CHANNEL.join([PAUSE_NOTICE + b"1", b"ada:0", key])
+        assert denies_query(ada, Query(0, PUBLISH, 0, notice)) == is_denied
 
 
 @pytest.mark.parametrize("is_own", [False, True])

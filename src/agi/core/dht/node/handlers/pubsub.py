@@ -16,7 +16,7 @@ import structlog
 
 from agi.core.dht.errors import DHTError
 from agi.core.dht.node.components import NodeComponents
-from agi.core.dht.protocol.access import PUBLISH, PUBLISH_BARRIER_QUERY
+from agi.core.dht.protocol.access import PAUSE_NOTICE, PUBLISH, PUBLISH_BARRIER_QUERY
 from agi.core.dht.protocol.wire.messages import Query, QueryReply
 from agi.core.dht.transport.base import Link
 from agi.core.dht.transport.codec import encode
@@ -63,6 +63,8 @@ class PubSubRelay:
     def publish(self, session: PeerSession, link: Link, request: Query) -> None:
         """Broadcasts a client's message to all peers, or hands a peer's message to the local Redis port."""
         node = self._node
+        if request.key.startswith(PAUSE_NOTICE):
+            node.held.take_pause_notice(request.key)
         if session.kind == "node":
             if node.on_pubsub is not None:
                 node.on_pubsub(request.key)

@@ -6,8 +6,8 @@ few busy keys are read by themselves between two collects, so that only the othe
 
 If those are registers, they may be locked for a round. Plain keys are never locked, because that would make them
 registers and slow down all of their later writes. Nor are many registers, because their writers could time out
-meanwhile. Instead, the ports' writes pause briefly (redis/engine/starved_reads.py), and the read is refused if other
-writers leave no gap.
+meanwhile. Instead, the writers pause briefly (redis/engine/starved_reads.py), and the read is refused if that leaves no
+gap.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""Makes the writes of all ports pause briefly for a read whose keys they keep changing (redis/engine/snapshots.py).
+"""Makes writers pause briefly for a read whose keys they keep changing (redis/engine/snapshots.py).
 
 Unlike locks, this stores nothing, and delays no write for longer than PAUSE_S. Correctness does not depend on it, so
-the other ports are told through the pub/sub relay, which may lose a message.
+the nodes and the other ports are told through the pub/sub relay, which may lose a message.
 """
 
 from __future__ import annotations
@@ -14,12 +14,11 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Collection
 from agi.core.dht.client import DHTClient
 from agi.core.dht.client.extension import core_of
 from agi.core.dht.errors import DHTError
-from agi.core.dht.protocol.access import ENDS_CHANNEL, PUBLISH
+from agi.core.dht.protocol.access import ENDS_CHANNEL, PAUSE_NOTICE, PUBLISH
+from agi.core.dht.transport.write_pauses import WritePauses
 
 PAUSE_S = 0.4
 """Short enough for a write that then retries for STEP_S to reply within redis-py's default timeout."""
-NOTICE_PREFIX = b"resp:pause:"
-"""A notice has this prefix and the id of a pause, followed by the keys. A notice without keys ends the pause."""
 NOTICE_BYTES_MAX = 1 << 20
 """A read whose keys take more pauses only its own port, because every node would receive them."""
 
@@ -30,46 +29,34 @@ class StarvedReads:
     def __init__(self, own: Callable[[], Awaitable[DHTClient]], node_id: str) -> None:
         self._own = own
         self._node_id = node_id
-        self._pauses: dict[bytes, tuple[set[str], asyncio.Future[None]]] = {}
+        self._pauses = WritePauses(PAUSE_S)
 
     def __bool__(self) -> bool:
-        return bool(self._pauses)
+        return bool(self._pauses.active)
 
     @contextlib.asynccontextmanager
     async def pause_writes(self, names: Collection[str]) -> AsyncIterator[None]:
-        """Makes new writes of these keys wait at every port until the block ends, or for PAUSE_S."""
-        pause_id = NOTICE_PREFIX + secrets.token_hex(8).encode()
-        self._begin(pause_id, set(names))
+        """Makes the writers of these keys wait until the block ends, or for PAUSE_S at most."""
+        pause_id = PAUSE_NOTICE + secrets.token_hex(8).encode()
+        notice = ENDS_CHANNEL.join([pause_id, *map(str.encode, names)])
+        self.take_notice(notice)
         try:
-            await self._broadcast(ENDS_CHANNEL.join([pause_id, *map(str.encode, names)]))
+            await self._broadcast(notice)
             yield
         finally:
-            self._end(pause_id)
+            self.take_notice(pause_id)
             await self._broadcast(pause_id)
 
     def take_notice(self, notice: bytes) -> None:
-        """Begins or ends a pause for another port's read."""
-        pause_id, *keys = notice.split(ENDS_CHANNEL)
-        self._end(pause_id)
-        if keys:
-            self._begin(pause_id, {key.decode(errors="replace") for key in keys})
+        """Begins or ends a pause of this port's writes."""
+        self._pauses.take_notice(notice)
 
     async def let_finish(self, names: Collection[str]) -> None:
         """Waits for the reads that are noted now and have any of these keys."""
-        if reads := [ended for others, ended in self._pauses.values() if not others.isdisjoint(names)]:
-            await asyncio.wait(reads)
-
-    def _begin(self, pause_id: bytes, names: set[str]) -> None:
-        loop = asyncio.get_running_loop()
-        ended = loop.create_future()
-        self._pauses[pause_id] = names, ended
-        timer = loop.call_later(PAUSE_S, self._end, pause_id)
-        ended.add_done_callback(lambda _: timer.cancel())
-
-    def _end(self, pause_id: bytes) -> None:
-        if pause_id in self._pauses:
-            _, ended = self._pauses.pop(pause_id)
-            ended.cancel()
+        if not self:
+            return
+        if ends := self._pauses.ends_of([name.encode() for name in names]):
+            await asyncio.wait(ends)
 
     async def _broadcast(self, notice: bytes) -> None:
         if len(notice) <= NOTICE_BYTES_MAX:
