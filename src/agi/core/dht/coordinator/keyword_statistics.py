@@ -10,7 +10,7 @@ from itertools import chain
 from typing import NamedTuple, TypeAlias
 
 from agi.core.dht.coordinator.ring_coverage import FINAL, TIMEOUT_MIN_S, RingCoverage, RingView
-from agi.core.dht.errors import DHTError, StaleEpoch, Unavailable
+from agi.core.dht.errors import DHTError, StaleEpoch, StorageCorrupt, Unavailable
 from agi.core.dht.ring.consistent import TOKENS
 from agi.core.dht.ring.transition import JointRing
 from agi.core.dht.runtime.tasks import all_of
@@ -42,6 +42,8 @@ async def collect_totals(coverage: RingCoverage, view: RingView, timeout_s: floa
         except StaleEpoch:
             raise
         except (TimeoutError, DHTError) as error:
+            if isinstance(error, StorageCorrupt) and view.topology.replica_count == 1:
+                raise
             why = Unavailable(f"{share.name} has not answered") if isinstance(error, TimeoutError) else error
             rest = [each for each in able if each != share.name]
             return await count(_divide(view, share.sets, rest), rest, why)

@@ -28,7 +28,7 @@ from functools import partial
 from itertools import islice
 from typing import Any, Protocol
 
-from agi.core.dht.errors import DHTError, InvalidRequest, Overloaded, StorageCorrupt, to_wire
+from agi.core.dht.errors import DHTError, InvalidRequest, Overloaded, StorageCorrupt, from_wire, to_wire
 from agi.core.dht.observability.metrics import Metrics
 from agi.core.dht.protocol.formats.record import FLAGS, HEADER, HELD, REGISTER, VALUE_OMITTED
 from agi.core.dht.protocol.wire.messages import (
@@ -146,6 +146,7 @@ class Feeds:
     Args:
         epoch: returns the node's current topology epoch.
         is_prompt: returns whether this node reports changes of a key at once, rather than delaying them to batch them.
+        is_sole_replica: returns whether no other node has a copy of this node's keys.
         live_page: creates a `LivePage` from a start and end key, limits in keys and bytes, and the current time.
 
     Attributes:
@@ -162,6 +163,7 @@ class Feeds:
         *,
         epoch: Callable[[], int],
         is_prompt: Callable[[bytes], bool],
+        is_sole_replica: Callable[[], bool],
         live_page: Callable[[bytes, bytes, int, int, int], LivePage],
     ) -> None:
         self.pace = FeedPace()
@@ -173,6 +175,7 @@ class Feeds:
         self._own = own
         self._epoch = epoch
         self._is_prompt = is_prompt
+        self._is_sole_replica = is_sole_replica
         self._live_page = live_page
         self._ranges = Ranges()
         self._by_span: dict[KeyRange, Range] = {}
@@ -359,6 +362,9 @@ class Feeds:
         feed.reading = False
         if self._feeds.get(feed.key) is not feed:
             return  # The feed was closed in the meantime.
+        if error is not None and self._is_sole_replica() and isinstance(from_wire(*error), StorageCorrupt):
+            self._end(feed, error)
+            return
         if error is not None:
             asyncio.get_running_loop().call_later(RETRY_S, self._wake, feed)
         else:
@@ -473,8 +479,11 @@ class Feeds:
         gone = [feed for link in session.links for feed in self._by_link.get(link, ())]
         for feed in gone:
             if not allows(feed.range.start, feed.range.end):
-                self._send_message(feed, Followed(feed.key[1], error=to_wire(error)))
-                self._drop(feed)
+                self._end(feed, to_wire(error))
+
+    def _end(self, feed: ClientFeed, error: WireError) -> None:
+        self._send_message(feed, Followed(feed.key[1], error=error))
+        self._drop(feed)
 
     def link_closed(self, link: Link) -> None:
         for feed in self._by_link.pop(link, ()):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from agi.core.dht.errors import Unavailable, from_wire
+from agi.core.dht.errors import DHTError, StorageCorrupt, Unavailable, from_wire
 from agi.core.dht.protocol.wire.messages import (
     WireError,
 )
@@ -28,18 +28,20 @@ class StartTimeout:
         self._checked_at = now
         self.failing: dict[bytes, float] = {}
         self._timeout_s = timeout_s
-        self._unreadable: Unavailable | None = None
+        self._unreadable: DHTError | None = None
 
     def read_failed(self, keys: Iterable[bytes], error: WireError, now: float) -> None:
         for key in keys:
             first_failed_at = self.failing.setdefault(key, now)
             if now > first_failed_at + self._timeout_s:
-                self._unreadable = Unavailable(f"the watch could not read its initial state: {from_wire(*error)}")
+                cause = from_wire(*error)
+                kind = StorageCorrupt if isinstance(cause, StorageCorrupt) else Unavailable
+                self._unreadable = kind(f"the watch could not read its initial state: {cause}")
                 return
 
     def check_reads(self, now: float) -> None:
-        """Raises Unavailable if a key has been unreadable for the whole timeout. Time in which this process was stalled
-        counts towards no timeout, because it could not have seen progress then."""
+        """Raises Unavailable or StorageCorrupt if a key has been unreadable for the whole timeout. Time in which this
+        process was stalled counts towards no timeout, because it could not have seen progress then."""
         stalled_s = now - self._checked_at - STALL_S
         if stalled_s > 0:
             self.progress_at = min(now, self.progress_at + stalled_s)

@@ -28,7 +28,7 @@ class WatchCalls(CallGroup):
         watch pauses until those keys have a quorum again.
 
         Raises InvalidKey immediately. From the first `await` on it may raise AccessDenied, IdentityRefused, Overloaded
-        (1,024 watches are open), ClientClosed and, until the snapshot is complete, Unavailable.
+        (1,024 watches are open), ClientClosed, StorageCorrupt and, until the snapshot is complete, Unavailable.
         """
         if (key is None) == (prefix is None):
             raise InvalidRequest("watch needs exactly one of `key` and `prefix`")
