@@ -27,7 +27,7 @@ from agi.core.dht.cognitive import codec, common, memories, skills, turns
 from agi.core.dht.config import KNOBS, Config
 from agi.core.dht.coordinator import consensus, requests, scan, search, writes
 from agi.core.dht.coordinator import locks as lock_lines
-from agi.core.dht.jobs import cancelled, gates, records
+from agi.core.dht.jobs import cancelled, finders, gates, records
 from agi.core.dht.launch import member
 from agi.core.dht.membership import joins, migration
 from agi.core.dht.node import held_requests, node, queue_stats
@@ -152,6 +152,7 @@ A queue can be of any length. Each is coordinated through one key, so use severa
 | Error of a submitted job | {texts.ERROR_BYTES:,} bytes | it is truncated |
 | Record of a failed job, with its traceback | {records.FAILED_RECORD_BYTES:,} bytes | the traceback loses its first lines |
 | Dependencies | {submitting.EDGES_MAX:,} for jobs times dependencies in one call, unless there is one dependency. Each takes up to {gates.DEPENDENCY_OVERHEAD + gates.DIGEST_OVERHEAD} bytes and its queue's name from the size of the job | `InvalidRequest`, `InvalidValue` |
+| Jobs that a script [submits before the inputs that they find](api.md#jobs-that-wait-for-other-jobs) | {finders.REMEMBERED_BYTES_MAX >> 20} MiB in one client. Each takes its body, {finders.JOB_BYTES} bytes, and {finders.INPUT_BYTES} for each input | `JobChanged` when the client replaces an input of an earlier one |
 | History of a [run](../runs.md) | {histories.CALLS_MAX:,} calls and {size(histories.HISTORY_BYTES_MAX)}. A call's name has at most {run_calls.NAME_CHARACTERS_MAX} characters | the run fails |
 | Open questions of a run | {histories.QUESTIONS_MAX}. A payload or an answer has at most {size(runs.PROMPT_BYTES_MAX)} | the run fails, or `answer` raises `InvalidValue` |
 | Time for which a result is kept for its dependents | {records.HOLD_S / 86400:g} days | it expires after its `result_ttl`, and they fail |

@@ -289,7 +289,7 @@ def test_a_join_follows_inputs_that_its_script_corrects_later(how) -> None:
     a_join_follows_inputs_that_come_later(how)
 
 
-@pytest.mark.parametrize("ending", ["pruned", "redefined", "forgotten"])
+@pytest.mark.parametrize("ending", ["pruned", "redefined"])
 def test_a_correction_brings_back_no_earlier_job(ending) -> None:
     @in_virtual_time()
     async def scenario(cluster: Cluster) -> None:
@@ -300,14 +300,40 @@ def test_a_correction_brings_back_no_earlier_job(ending) -> None:
             await film.result()
         if ending == "pruned":
             await other.prune([other.handle(key=key) for key in "12"])
-        elif ending == "redefined":
+        else:
             await (await other.submit(b"new", key="join", **RERUN)).resolve(b"new")
         film.ran.clear()
         await film.queue.submit(b"c", key="1", **RERUN)
         await film.queue.work(film.function, idle=0)
         assert film.ran == ["1"]
 
-    with mock.patch.object(finders, "REMEMBERED_BYTES_MAX", 1000 if ending == "forgotten" else 1 << 20):
+    scenario()
+
+
+@pytest.mark.parametrize("limit", range(0, 3000, 500))
+@pytest.mark.parametrize("is_transaction", [False, True])
+def test_a_join_that_its_client_cannot_remember_is_not_silently_stale(limit, is_transaction) -> None:
+    @in_virtual_time()
+    async def scenario(cluster: Cluster) -> None:
+        client = await cluster.client()
+        film = Film(client)
+        for _ in range(3):
+            await film.submit([b"a", b"b"])
+            assert await film.result() == b"poster:join:ab"
+        await film.queue.submit(b"", key="unrelated", **RERUN)
+        correction = (
+            client.transact(lambda _: film.submit([b"c", b"b"])) if is_transaction else film.submit([b"c", b"b"])
+        )
+        if limit < 2500:
+            with pytest.raises(JobChanged, match=r"the key '1' .* after their inputs"):
+                await correction
+            await film.queue.submit(b"c", key="1", **RERUN)
+            await film.submit([b"c", b"b"])
+        else:
+            await correction
+        assert await film.result() == b"poster:join:cb"
+
+    with mock.patch.object(finders, "REMEMBERED_BYTES_MAX", limit):
         scenario()
 
 

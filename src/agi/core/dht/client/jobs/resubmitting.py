@@ -13,7 +13,8 @@ from agi.core.dht.client.api.transactions import Transaction, after_commit, seco
 from agi.core.dht.client.arguments import queue_timeout_s
 from agi.core.dht.client.jobs.batches import Batcher
 from agi.core.dht.client.jobs.submissions import JobOptions, Submitter
-from agi.core.dht.errors import OutcomeUnknown, StorageFull, Unavailable
+from agi.core.dht.errors import JobChanged, OutcomeUnknown, StorageFull, Unavailable
+from agi.core.dht.jobs import finders
 from agi.core.dht.jobs.digests import Inputs
 from agi.core.dht.jobs.gates import Dependency, read_dependencies
 from agi.core.dht.jobs.records import JOB_ID_BYTES
@@ -31,7 +32,8 @@ class _Submission(NamedTuple):
 async def resubmitting_users(
     submitter: Submitter, jobs: Sequence[StoredJob], options: JobOptions, tx: Transaction | None
 ) -> AsyncIterator[None]:
-    """Encloses a submission. Afterwards it submits again those earlier jobs whose inputs it has replaced."""
+    """Encloses a submission. Afterwards it submits again those earlier jobs whose inputs it has replaced.
+    Raises JobChanged if the client has had to forget such a job."""
     manager = submitter.manager
 
     async def follow_up() -> None:
@@ -49,9 +51,14 @@ async def resubmitting_users(
 
     try:
         yield
-    except BaseException:  # They may be stored all the same, so that a repetition replaces nothing.
+    except BaseException:  # The jobs may have been stored despite the error, so a retry would replace nothing.
         manager.finders.note_new(submitter.written)
         raise
+    finally:
+        manager.finders.check_forgotten(submitter.written)
+    if (unfollowed := manager.finders.take_unfollowed()) is not None:
+        manager.finders.note_new(submitter.written)
+        raise _beyond_limit(*unfollowed)
     _remember(submitter, jobs, options)
     if not manager.finders:
         return
@@ -64,14 +71,23 @@ async def resubmitting_users(
         raise OutcomeUnknown(f"the jobs were submitted, but not the earlier ones that use them: {error}") from error
 
 
+def _beyond_limit(queue: str, key: str) -> JobChanged:
+    return JobChanged(
+        f"in queue {queue!r:.100}, the key {key!r:.100} has got a new job, but a job that this client submitted "
+        f"earlier depends on it through postpone(after=), and is now stale. A client can repeat only its last "
+        f"{finders.REMEMBERED_BYTES_MAX >> 20} MiB of such submissions: submit those jobs after their inputs, and run "
+        "the script again"
+    )
+
+
 def _remember(submitter: Submitter, jobs: Sequence[StoredJob], options: JobOptions) -> None:
-    finders = submitter.manager.finders
-    upstream = finders.among(options.after)
+    remembered = submitter.manager.finders
+    upstream = remembered.among(options.after)
     for each in jobs if options.if_changed == "rerun" else ():
         if used := upstream + submitter.found.get(each.id, []):
             job = Dependency(submitter.lanes.plain.keys.name, each.id[:JOB_ID_BYTES])
             submission = _Submission(job, each.body, submitter.comparison.inputs[each.id], options)
-            finders.remember(job, used, submission, len(each.body))
+            remembered.remember(job, used, submission, len(each.body))
 
 
 async def _resubmit_all(submitter: Submitter, due: list[_Submission]) -> None:

@@ -155,8 +155,8 @@ class Submitter:
         """The entries for `advance`."""
         self.found: dict[bytes, list[Dependency]] = {}
         """For the entry id of a new job, the inputs that the stored job with its key has found."""
-        self.written: list[Dependency] = []
-        """The jobs with keys that a transaction has created or replaced, even if it has not committed."""
+        self.written: dict[Dependency, str] = {}
+        """The jobs that a transaction has created or replaced, even if it has not committed, with their keys."""
         self._checked: dict[bytes, JobRecord] = {}
         """The stored jobs with many inputs that `without_existing` has just checked, by the entries of the new ones."""
 
@@ -363,7 +363,7 @@ class Submitter:
             record = record.held_by(options.parent, is_awaited=options.is_awaited)
         self.digests[job.id] = record.digest
         if record.key:
-            self.written.append(Dependency(self.lanes.plain.keys.name, job.id[:JOB_ID_BYTES]))
+            self.written[Dependency(self.lanes.plain.keys.name, job.id[:JOB_ID_BYTES])] = record.key
         if old is not None and self.comparison.may_restore(job.id, old):
             record = record.withholding(old)
         put_record(tx, self.lanes.plain.keys, old, record if old is None else old.replaced_by(record))
