@@ -85,11 +85,25 @@ def test_a_wider_group_waits_and_is_told_a_value_with_which_it_meets(tmp_path: P
     script = f"""{STORE}
         echo 'python gather.py $1 10' >rank
         {start}; {WAIT}; cat out*
-        setting=$(grep -oh 'AGI_DHT_JOB=[$A-Z_]*' out* | sort -u)
+        setting=$(grep -oh 'AGI_DHT_JOB=[$A-Za-z_:]*' out* | sort -u)
         echo "$setting" 'python gather.py $1 60' >rank
         {start}; {WAIT}; cat out*"""
     said = in_lab(tmp_path, script)
     assert gathered(said) == ["2", "2", "nothing", "nothing"], said
+
+
+@pytest.mark.parametrize(
+    ("options", "value"),
+    [("", "within:$SLURM_JOB_ID"), ("--array=0", "within:$SLURM_JOB_ID:$SLURM_ARRAY_JOB_ID")],
+    ids=["job", "array"],
+)
+def test_two_jobs_that_inherit_the_advised_value_do_not_mix(tmp_path: Path, options: str, value: str) -> None:
+    (tmp_path / "run.py").write_text(EXPERIMENT)
+    (tmp_path / "submit").write_text(f"""#!/bin/sh
+        export AGI_DHT_JOB={value}
+        for x in a b; do sbatch -Q -o out$x --mem=100 --wrap "python run.py $x"; done""")
+    said = in_lab(tmp_path, f"{STORE}sbatch -Q -o out {options} --mem=100 submit; {WAIT}; cat out*")
+    assert gathered(said) == ["aa", "aa", "bb", "bb"], said
 
 
 @pytest.mark.parametrize(

@@ -151,7 +151,28 @@ def advised_values(environ):
     words = spanning_advice(rank_of(0, 2, environ).job, environ).split()
     settings = [word.removesuffix(".") for word in words if word.startswith("AGI_DHT_JOB=")]
     commands = [["sh", "-c", f"{setting}; printf $AGI_DHT_JOB"] for setting in settings]
-    return [subprocess.check_output(command, env=environ, text=True) for command in commands]
+    values = [subprocess.check_output(command, env=environ, text=True) for command in commands]
+    return [rank_of(0, 2, environ | {"AGI_DHT_JOB": value}).job for value in values]
+
+
+@pytest.mark.parametrize(("value", "job"), [("within:7", "7"), ("within:7:5", "5")])
+@pytest.mark.parametrize(
+    ("variables", "counts"),
+    [
+        ("SLURM_JOB_ID=7 SLURM_STEP_ID=1", True),
+        ("SLURM_JOB_ID=8 SLURM_STEP_ID=1 SLURM_JOB_ID_HET_GROUP_0=7 SLURM_JOB_ID_HET_GROUP_1=8", True),
+        ("FLUX_ENCLOSING_ID=7 FLUX_JOB_ID=f", True),
+        ("SLURM_JOB_ID=7 FLUX_JOB_ID=f", True),
+        ("HOME=/", True),
+        ("SLURM_JOB_ID=9 SLURM_STEP_ID=1 SLURM_ARRAY_JOB_ID=5", False),
+        ("SLURM_JOB_ID=9 SLURM_JOB_ID_HET_GROUP_0=7 SLURM_JOB_ID_HET_GROUP_1=8", False),
+        ("LSB_JOBID=9", False),
+    ],
+)
+def test_the_advised_value_counts_only_in_its_own_job_and_any_other_in_all(value, job, variables, counts):
+    environ = environment(variables)
+    assert rank_of(0, 2, environ | {"AGI_DHT_JOB": value}) == (Rank(0, 2, job) if counts else rank_of(0, 2, environ))
+    assert rank_of(0, 2, environ | {"AGI_DHT_JOB": "7"}).job == "7"
 
 
 TORCHRUN = "RANK=0 WORLD_SIZE=8 LOCAL_WORLD_SIZE=8 MASTER_PORT=1 TORCHELASTIC_RUN_ID=none TORCHELASTIC_ERROR_FILE=a"

@@ -37,6 +37,15 @@ def batch_job(environ: Mapping[str, str]) -> BatchJob | None:
     return None
 
 
+def enclosing_ids(environ: Mapping[str, str]) -> set[str]:
+    """Returns the ids of the batch jobs around this process, with all components of a heterogeneous job."""
+    if (batch := batch_job(environ)) is None:
+        return set()
+    names = "FLUX_JOB_ID", "FLUX_ENCLOSING_ID", "SLURM_JOB_ID"
+    others = (value for name, value in environ.items() if name in names or name.startswith("SLURM_JOB_ID_HET_GROUP_"))
+    return {batch.id, *others}
+
+
 def flux_job(environ: Mapping[str, str]) -> str:
     """Returns the id of a Flux job, or "". The id alone is unique only within one of Flux's nested instances."""
     return environ.get("FLUX_JOB_ID_PATH") or environ.get("FLUX_JOB_ID", "")
