@@ -101,7 +101,7 @@ def test_errors_name_the_field() -> None:
         ({"steps": ["boil"]}, r"expected a PlanStep or a dict of its fields in steps\[0\]; got str. They are step_id"),
         ({"steps": [""]}, "expected a PlanStep"),
         ({"steps": [MemoryRef()]}, "expected a PlanStep .* got MemoryRef"),
-        ({"steps": [{"safety_tags": "wet"}]}, r"steps\[0\].safety_tags must be a list; got 'wet'"),
+        ({"steps": {"step_id": "boil"}}, "steps must be a list; got {'step_id'"),
         ({"schema_version": "x"}, "schema_version"),
         (3, "expected a PlanGraph or a dict of its fields; got int"),
     ):
@@ -122,6 +122,14 @@ def test_a_dict_may_hold_messages_and_json_names() -> None:
 @pytest.mark.parametrize("empty", ["", b"", {}])
 def test_anything_empty_is_an_empty_list(empty: object) -> None:
     assert Proto(PlanStep).message({"safety_tags": empty}) == PlanStep()
+
+
+@pytest.mark.parametrize("tags", ["wet", ("wet",), {"wet"}, dict.fromkeys(["wet"])])
+@pytest.mark.parametrize("container", [list, iter])
+def test_a_string_is_one_item_of_a_list(tags, container) -> None:
+    step = {"safety_tags": tags}
+    assert Proto(PlanGraph).message({"steps": container([step])}).steps[0].safety_tags == ["wet"]
+    assert step == {"safety_tags": tags}
 
 
 @pytest.mark.parametrize("kind", [Struct, Value])
