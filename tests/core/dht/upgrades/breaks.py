@@ -31,10 +31,8 @@ BREAKS: tuple[Break, ...] = (
     Break("A wait on a read-only store raises `ReadOnly` at once"),
     Break("A `dht://` path with a `..` part raises `ValueError`"),
     Break("A damaged record that has no other replica raises `StorageCorrupt`"),
-    Break("An `MGET` returns one instant again"),
     Break("`NextJob` refuses a queue that has limits"),
     Break("`load` refuses a table whose rows may begin with R's row names"),
-    Break("The records of `agi.core.dht.cognitive` refuse text or a dict in place of a list"),
 )
 
 HARMLESS: tuple[str, ...] = ("JobHandle: made by: mark is gone",)  # Only a queue makes handles.
