@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import asyncio
 import copy
+import multiprocessing
 import os
 import signal
+import threading
 import time
 import traceback
 import warnings
 from collections.abc import Callable, Iterator
+from functools import partial
 from typing import Any
 
 import pytest
@@ -22,12 +26,17 @@ pytestmark = [pytest.mark.real_time, pytest.mark.posix]
 
 
 @pytest.fixture(scope="module")
-def client() -> Iterator[SyncDHTClient]:
+def nodes() -> Iterator[ThreadedCluster]:
     nodes = ThreadedCluster(1)
+    yield nodes
+    nodes.stop()
+
+
+@pytest.fixture(scope="module")
+def client(nodes: ThreadedCluster) -> Iterator[SyncDHTClient]:
     with SyncDHTClient() as client:
         client.connect(nodes.cluster.addresses)
         yield client
-    nodes.stop()
 
 
 def succeeds_in_a_child(check: Callable[[], object]) -> bool:
@@ -77,6 +86,8 @@ def test_objects_that_hold_nothing_work_in_a_child_and_its_children(client: Sync
     closed = client.cache("setting:")
     handle = queue.submit(b"job")
     closed.close()
+    stream = client.stream("events")
+    limit = client.rate_limit("calls", per_second=1000)
 
     def check() -> None:
         mine = str(os.getpid()).encode()
@@ -89,6 +100,10 @@ def test_objects_that_hold_nothing_work_in_a_child_and_its_children(client: Sync
         queue.work(bytes.upper, idle=0)
         assert handle.result(20) == b"JOB"
         assert next(queue.as_completed([handle])) is handle
+        assert handle.steps() == list(queue.questions()) == []
+        with limit.reserve(), stream.writer("w") as writer:
+            writer.write(mine)
+        assert list(stream.follow(until=handle))[-1].value == mine
         items.put("a", [1, 0])
         assert [hit.key for hit in items.search([1, 0])] == ["a"]
         assert sessions.get("none") is None
@@ -110,18 +125,61 @@ def test_objects_that_hold_nothing_work_in_a_child_and_its_children(client: Sync
         assert cache.get("setting:a") == settings["setting:a"] == b"1"
 
 
-def test_a_job_and_a_writer_stay_with_the_parent(client: SyncDHTClient) -> None:
+def test_jobs_writers_and_followers_stay_with_the_parent(client: SyncDHTClient) -> None:
     def check() -> None:
-        for call in (job.done, writer.commit):
-            with pytest.raises(ClientClosed, match="after a fork"):
+        of_job = job.done, partial(job.step, "s", int)
+        of_writers = writer.commit, events.flush, partial(events.write, b"child")
+        for call in (*of_job, *of_writers, *(each.__next__ for each in followers)):
+            with pytest.raises(ClientClosed, match="get a new one from the client"):
                 call()
 
     client.queue("held").add(b"job")
     job = client.queue("held").take()
     writer = client.open_writer("written")
-    assert succeeds_in_a_child(check)
+    stream = client.stream("held")
+    values = [b"%d" % number for number in range(30)]
+    with stream.writer("w") as events:
+        followers = stream.follow(), stream.follow(), stream.read()
+        assert next(followers[0]).begins
+        for value in values:  # Most are still buffered at the fork.
+            events.write(value)
+        assert succeeds_in_a_child(check)
+    stream.close()
+    for follower in followers:
+        assert [event.value for event in follower if not event.begins] == values
     job.done()
     assert writer.commit()
+
+
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+@pytest.mark.parametrize("kind", ["blocking", "asyncio"])
+def test_a_step_can_start_a_process_that_writes_its_stream(
+    nodes: ThreadedCluster, client: SyncDHTClient, kind: str
+) -> None:
+    def write() -> None:
+        with client.stream(kind).writer("child") as writer:
+            writer.write(b"token")
+
+    def start_child() -> int | None:
+        threading.current_thread()  # Logging does that too.
+        child = multiprocessing.get_context("fork").Process(target=write)
+        child.start()
+        child.join()
+        return child.exitcode
+
+    async def work() -> None:
+        async with DHTClient.open(nodes.cluster.addresses) as other:
+            queue = other.queue(kind)
+            await queue.work(lambda _: queue.current_job().step("child", start_child), idle=0)
+
+    runs = client.queue(kind)
+    run = runs.submit(b"")
+    if kind == "blocking":
+        runs.work(lambda _: runs.current_job().step("child", start_child), idle=0)
+    else:
+        asyncio.run(work())
+    assert run.result(0) == 0
+    assert [event.value for event in client.stream(kind).follow(until=run)] == [None, b"token"]
 
 
 @pytest.mark.parametrize("name", [name for name in dir(SyncDHTClient) if name.startswith("iterate")])

@@ -36,6 +36,46 @@ with client.lock("held", ttl=30):
         print("interrupted", client.get("g0"))
 client.close()
 """
+RUNS = """
+from gevent import monkey
+monkey.patch_all()
+import sys
+import gevent
+from agi.core.dht import TEXT, SyncDHTClient
+
+client = SyncDHTClient.open(",".join(sys.argv[1:]))
+runs = client.queue("runs", codec=TEXT)
+limit = client.rate_limit("model", per_second=100)
+started = set()
+
+def generate(name):
+    with limit.reserve(), client.stream(runs.current_job().id, codec=TEXT).writer("model") as writer:
+        started.add(name)
+        while len(started) < 4:
+            gevent.sleep(0.01)
+        writer.write(runs.current_job().group)
+    return runs.current_job().body
+
+def agent(name):
+    job = runs.current_job()
+    if not name:
+        return job.group
+    return job.step("generate", generate, name) + job.gather("group", [""])[0] + job.ask("more?")
+
+def follow(name):
+    run = runs.submit(name, group=name)
+    events = gevent.spawn(list, client.stream(run.id, codec=TEXT).follow(until=run))
+    while not (questions := run.status().questions):
+        gevent.sleep(0.05)
+    run.answer(questions[0].id, name)
+    return events.get()[-1].value + run.result()
+
+worker = gevent.spawn(runs.work, agent, concurrency=4)
+print(*[each.get() for each in [gevent.spawn(follow, name) for name in "abcd"]])
+runs.stop()
+worker.get()
+client.close()
+"""
 LOCAL_MODE = """
 from gevent import monkey
 monkey.patch_all()
@@ -81,6 +121,11 @@ def _run(program: str, nodes: ThreadedCluster) -> subprocess.CompletedProcess[st
 def test_greenlets_share_a_client(nodes: ThreadedCluster) -> None:
     done = _run(PATCHED, nodes)
     assert (done.stdout, done.stderr, done.returncode) == ("20\ninterrupted b'19'\n", "", 0)
+
+
+def test_each_greenlet_has_its_own_run_group_and_stream(nodes: ThreadedCluster) -> None:
+    done = _run(RUNS, nodes)
+    assert (done.stdout, done.stderr, done.returncode) == ("aaaa bbbb cccc dddd\n", "", 0)
 
 
 def test_an_open_client_serves_exit_handlers(nodes: ThreadedCluster) -> None:

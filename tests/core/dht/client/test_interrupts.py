@@ -15,7 +15,7 @@ from contextlib import contextmanager
 
 import pytest
 from cluster import ThreadedCluster
-from waiting import HANG_S
+from waiting import HANG_S, blocking_until
 
 from agi.core.dht import SyncDHTClient
 from agi.core.dht.client.sync import loop_thread
@@ -57,6 +57,7 @@ NEVER_BLOCK = {
     "collection": {"packed"},
     "writer": {"__enter__"},
     "stream": {"writer"},
+    "stream writer": {"write"},
 }
 NEED_ANOTHER_STATE = {
     "client": {"close", "connect", "__enter__", "__exit__"},
@@ -126,6 +127,7 @@ MAKERS = {
     "handle": lambda client, name: client.queue(name).submit(b"job"),
     "job": taken_job,
     "stream": lambda client, name: client.stream(name),
+    "stream writer": lambda client, name: client.stream(name).writer("w").__enter__(),
     "lock": lambda client, name: client.lock(name),
     "semaphore": lambda client, name: client.semaphore(name, 1),
     "rate_limit": lambda client, name: client.rate_limit(name, per_second=1),
@@ -195,6 +197,19 @@ def test_a_watch_keeps_the_event_of_an_interrupted_call(client) -> None:
         with pytest.raises(TimeoutError), interrupted_by(client, TimeoutError()):
             watch.next()
         assert watch.next(WAIT_S).value == b"1"
+
+
+@pytest.mark.filterwarnings("error::pytest.PytestUnraisableExceptionWarning")
+def test_a_follower_that_is_collected_in_the_clients_thread_stops_following(client) -> None:
+    async def collect(followers):
+        followers.clear()
+
+    stream = client.stream("dropped")
+    stream.append(b"")
+    followers = [stream.follow()]
+    next(followers[0])
+    client._call(collect(followers))
+    blocking_until(lambda: b"stream:dropped" not in client._inner._stream_heads._heads)
 
 
 def test_a_cache_does_not_take_the_exception_for_its_own_failure(client) -> None:

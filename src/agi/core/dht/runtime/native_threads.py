@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import _thread
 import sys
+import threading
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any, ParamSpec, TypeVar
@@ -50,7 +51,21 @@ class NativeExecutor(ThreadPoolExecutor):
                     future.set_exception(error)
 
         try:
-            start_native_thread(run)
+            self._start(run)
         except RuntimeError:  # Newer Python versions cannot start threads during shutdown.
             run()
         return future
+
+    def _start(self, run: Callable[[], object]) -> None:
+        start_native_thread(run)
+
+
+class ApplicationExecutor(NativeExecutor):
+    """Runs the application's functions, in threads that `threading` knows. In some releases of Python 3.11 and 3.12, a
+    `multiprocessing` child that any other thread has forked exits with 1."""
+
+    def _start(self, run: Callable[[], object]) -> None:
+        if are_threads_greenlets():
+            start_native_thread(run)
+        else:
+            threading.Thread(target=run, daemon=True).start()

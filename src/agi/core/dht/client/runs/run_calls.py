@@ -25,7 +25,7 @@ from agi.core.dht.queues.arguments import DELAY_S_MAX, seconds_of
 from agi.core.dht.queues.texts import truncate_error
 from agi.core.dht.runs.histories import Call, Outcome
 from agi.core.dht.runs.runs import checked_prompt, outcome_of, result_of
-from agi.core.dht.runtime.native_threads import NativeExecutor
+from agi.core.dht.runtime.native_threads import ApplicationExecutor
 
 T = TypeVar("T")
 
@@ -143,7 +143,7 @@ async def invoke_from_loop(function: Callable[[], object]) -> object:
     if inspect.iscoroutinefunction(function):
         return await function()
     loop = asyncio.get_running_loop()
-    value = await loop.run_in_executor(NativeExecutor(), copy_context().run, _without_stop_iteration, function)
+    value = await loop.run_in_executor(ApplicationExecutor(), copy_context().run, _without_stop_iteration, function)
     return await value if inspect.isawaitable(value) else value
 
 

@@ -14,7 +14,7 @@ import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
 from typing import Any, Concatenate, Generic, NoReturn, ParamSpec, Protocol, TypeVar
 
-from agi.core.dht.errors import ClientClosed, DHTError
+from agi.core.dht.errors import ClientClosed, DHTError, InvalidRequest
 from agi.core.dht.runtime import greenlets
 from agi.core.dht.runtime.iterators import CHUNK, next_of
 from agi.core.dht.runtime.loop_affinity import Unsendable
@@ -146,8 +146,8 @@ def iterate_blocking(items: AsyncIterator[T], call: CoroutineRunner, at_once: in
     try:
         while some := call(next_of(items, at_once)):
             yield from some
-    finally:
-        with contextlib.suppress(ClientClosed):
+    finally:  # If this is garbage-collected in the client's thread, the event loop closes `items`.
+        with contextlib.suppress(ClientClosed, InvalidRequest):
             call(_end(items))
 
 

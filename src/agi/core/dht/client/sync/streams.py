@@ -10,7 +10,14 @@ from agi.core.dht.client.codecs import Codec
 from agi.core.dht.client.streams.events import StreamEvent, decode_events, encode_event, encode_events
 from agi.core.dht.client.streams.stream import Stream, append_encoded, followed_pages, stored_pages
 from agi.core.dht.client.streams.writer import OUTAGE_S, StreamWriter, write_from_thread
-from agi.core.dht.client.sync.bridge import CoroutineRunner, ReopenedAfterFork, SyncWrapper, iterate_blocking, unwrap
+from agi.core.dht.client.sync.bridge import (
+    CoroutineRunner,
+    ReopenedAfterFork,
+    SyncWrapper,
+    in_this_process,
+    iterate_blocking,
+    unwrap,
+)
 from agi.core.dht.client.sync.jobs import SyncJobHandle
 from agi.core.dht.client.sync.transactions import SyncTransaction, transaction_of
 from agi.core.dht.client.type_variables import Value
@@ -107,7 +114,7 @@ class SyncStream(ReopenedAfterFork[Stream[Value]], Generic[Value]):
         restore has lost the event at `after`. Raises InvalidRequest if `after` is beyond the last event, InvalidValue,
         and Unavailable.
         """
-        return self._decoded(stored_pages(self._inner, after))
+        return self._decoded(stored_pages(self._inner, after), in_this_process(self._call))
 
     def follow(
         self, after: int | None = None, *, until: SyncJobHandle[Any] | None = None
@@ -123,10 +130,10 @@ class SyncStream(ReopenedAfterFork[Stream[Value]], Generic[Value]):
                 then, and raises whatever the job's `result` raises.
         """
         job = unwrap(until) if isinstance(until, SyncJobHandle) else until
-        return self._decoded(followed_pages(self._inner, after, job))
+        return self._decoded(followed_pages(self._inner, after, job), in_this_process(self._call))
 
-    def _decoded(self, pages: AsyncIterator[Page]) -> Generator[StreamEvent[Value], None, None]:
-        for page in iterate_blocking(pages, self._call, at_once=1):
+    def _decoded(self, pages: AsyncIterator[Page], call: CoroutineRunner) -> Generator[StreamEvent[Value], None, None]:
+        for page in iterate_blocking(pages, call, at_once=1):
             yield from decode_events(self._codec, page)
 
     def close(self, *, timeout: float | None = None) -> None:
