@@ -1,7 +1,7 @@
 """A store that any kind of write has filled can be drained, emptied and written again (S1 to S3).
 
-The model is the set of acknowledged keys and jobs. A write either succeeds or raises StorageFull, a refused one changes
-nothing, and the store contains exactly what the model does.
+The model is the set of acknowledged keys, jobs and events. A write either succeeds or raises StorageFull, a refused one
+changes nothing, and the store contains exactly what the model does.
 """
 
 from __future__ import annotations
@@ -49,6 +49,8 @@ class Shop:
         self.keys: set[str] = set()
         self.jobs: set[int] = set()
         self.handles: dict[int, JobHandle] = {}
+        self.stream = client.stream("orders")
+        self.events: dict[int, int] = {}
         self.numbers = itertools.count()
 
     def value(self, number: int, size: int = 0) -> bytes:
@@ -97,8 +99,13 @@ class Shop:
         self.jobs.add(number)
 
     async def submit_job(self, number: int) -> None:
-        self.handles[number] = await self.queue.submit(self.value(number), priority=PRIORITIES[number % 3])
+        self.handles[number] = await self.queue.submit(
+            self.value(number), priority=PRIORITIES[number % 3], group=str(number % 4 or "")
+        )
         self.jobs.add(number)
+
+    async def append_event(self, number: int) -> None:
+        self.events[await self.stream.append(self.value(number))] = number
 
     async def try_some(self, write: Write) -> int:
         """Runs concurrent writes, and returns how many the store admitted."""
@@ -118,6 +125,7 @@ class Shop:
                 tx.delete(f"order:{number}")
                 await self.queue.current_job().done(result, tx=tx)
 
+            await self.client.rate_limit("shipping", per_second=1e6, burst=AT_ONCE).reserve()
             number = int.from_bytes(body[:4])
             result = number if number in self.handles else None
             if number % 2:
@@ -139,6 +147,8 @@ class Shop:
             await self.client.transact(functools.partial(delete, key=key))
         await self.client.delete_many(keys[8:])
         await self.queue.delete()
+        assert {event.offset: int.from_bytes(event.value[:4]) async for event in self.stream.read()} == self.events
+        await self.stream.delete()
         self.keys.clear()
         assert not await self.stored_keys()
 
@@ -158,6 +168,7 @@ WRITES: list[Write] = [
     Shop.add_delayed_job,
     Shop.add_job_in_transaction,
     Shop.submit_job,
+    Shop.append_event,
 ]
 each_write = pytest.mark.parametrize("write", WRITES, ids=lambda write: write.__name__)
 

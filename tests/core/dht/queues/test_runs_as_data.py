@@ -6,18 +6,22 @@ import asyncio
 import json
 import subprocess
 import sys
+import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from unittest import mock
 
 import pytest
 from certificates import Certificates
-from cluster import Cluster
+from cluster import Cluster, ThreadedCluster
 from queues.runs_support import questions_of
 from queues.test_queue_full_store import fill_with_values, small
 from security.custom_roles_support import _order
 from upgrades import write_steps
-from waiting import HANG_S
+from waiting import HANG_S, blocking_until
 
-from agi.core.dht import AccessDenied, InvalidRequest, JobFailed, Json, ReadOnly, SyncDHTClient, cli
+from agi.core.dht import AccessDenied, InvalidRequest, JobFailed, Json, ReadOnly, StorageFull, SyncDHTClient, cli
 from agi.core.dht.protocol.roles import Role, RoleCommand
 from agi.core.dht.storage.memory import MemoryStore
 
@@ -131,6 +135,11 @@ async def test_a_role_for_a_queue_covers_its_runs_and_no_others(tmp_path):
         assert await asking.result(HANG_S) == "ann"
         runs.stop()
         await worker
+        for call in (bob.queue("ann").delete(), bob.count_keys("run-part:queue:ann:")):
+            with pytest.raises(AccessDenied):
+                await call
+        await runs.delete()
+        assert not await admin.count_keys("run-part:")
 
 
 @pytest.mark.parametrize("size", [10, 3000])
@@ -165,3 +174,78 @@ async def test_a_run_that_meets_a_full_store_finishes_once_there_is_room(size):
         assert steps.count("first") == 1
         runs.stop()
         await worker
+
+
+@pytest.mark.parametrize("way", ["prune", "delete"])
+async def test_runs_that_have_filled_the_store_can_be_removed(way):
+    async with small(MemoryStore) as (_, client):
+        runs = client.queue("runs", tries=1)
+        limit = client.rate_limit("model", per_second=100)
+        own = {"run-part:queue:runs:~state:note": b"x"}
+
+        async def agent(body):
+            job = runs.current_job()
+            await job.step("large", asyncio.sleep, 0, bytes(100_000))
+            await job.ask("ok?")
+            await limit.reserve()
+
+        await client.put_many(own)
+        handles = await runs.submit_many([b""] * 12, keys=list("abcdefghijkl"), group="tenant")
+        worker = asyncio.create_task(runs.work(agent, concurrency=12))
+        await asyncio.sleep(5)
+        await fill_with_values(client)
+        asked = [each async for each in runs.questions()]
+        assert 2 < len(asked) < len(handles)  # The others wait for room.
+        done = runs.handle(asked[0].job_id)
+        await done.answer(asked[0].id, True)
+        await done.result(30)
+
+        if way == "delete":
+            await runs.delete()
+            handles = await runs.submit_many([b""] * 5)
+        else:
+            pruned = {each.job_id for each in asked[2:]}
+            handles = [each for each in handles if each.id not in pruned]
+            assert await runs.prune(handles) == len(pruned)
+            handles.remove(done)
+            assert not await client.count_keys(f"run-part:queue:runs:~state:{done.id}")
+        for run in handles:
+            await run.answer((await questions_of(run))[0].id, True)
+            await run.result(30)
+        assert await client.get_many(own) == own
+        runs.stop()
+        await worker
+
+
+@pytest.mark.real_time
+@pytest.mark.parametrize("is_in_step", [False, True])
+def test_a_cancelled_blocking_run_does_not_wait_for_room(is_in_step):
+    nodes = ThreadedCluster(1)
+    with nodes.client() as client:
+        runs = client.queue("runs")
+        store = nodes.cluster.stores[0]
+        store.shortage = StorageFull("no room")  # Otherwise writes are not checked.
+
+        def refuse_large_writes(growth):
+            if growth > 50_000:
+                is_due.set()
+                raise StorageFull("no room")
+
+        def step():
+            if is_in_step:
+                is_due.set()
+                blocking_until(lambda: runs.current_job().cancelled)
+            return bytes(60_000)
+
+        is_due = threading.Event()
+        stuck, following = runs.submit_many([b"large", b""])
+        work = partial(runs.work, lambda body: body and runs.current_job().step("s", step), grace=0)
+        with mock.patch.object(store, "check_room", refuse_large_writes), ThreadPoolExecutor() as pool:
+            pool.submit(work)
+            try:
+                assert is_due.wait(HANG_S)
+                assert stuck.cancel()
+                assert following.result(HANG_S) == b""
+            finally:
+                runs.stop()
+    nodes.stop()

@@ -29,6 +29,7 @@ from agi.core.dht.protocol.registers.consensus import (
     FORGET,
     PROBE,
     QUEUE,
+    RATE_LIMIT,
     READ_VALUE,
     REMOVE,
     RESOLVE,
@@ -257,6 +258,8 @@ def demand_of_op(op: Op, stored: bytes | None, now_ms: int) -> SpaceDemand:
         size = growth_bound(op)
         needs_room = op.value == _CHECK_ROOM or adds_inline_jobs(op.value)
         return SpaceDemand(size, size) if needs_room else FREES_SPACE
+    if op.kind == RATE_LIMIT:  # Its key is temporary, as a lock is, and jobs may need it to finish.
+        return SpaceDemand(0, growth_bound(op))
     before = replace(state_of(stored), intent=None, link=None)
     if op.tx is None:
         after, _ = apply(op, op.key, before, now_ms, lambda above: above + 1)

@@ -12,12 +12,23 @@ from agi.core.dht.jobs.records import record_of
 from agi.core.dht.parts import Parts
 from agi.core.dht.parts.journals import RUN_MARK
 from agi.core.dht.protocol.formats.chunk_keys import RUN_PREFIX, run_record_of
-from agi.core.dht.queues.keys import KEYS
+from agi.core.dht.queues.keys import KEYS, QueueKeys
 from agi.core.dht.runs.histories import INDEX, decode_index
 
 
 def chunk_key(record_key: str, chunk: bytes) -> str:
     return f"{RUN_PREFIX}{record_key}:{chunk.hex()}"
+
+
+def chunk_prefix(keys: QueueKeys) -> str:
+    """Returns the prefix of the chunks of all runs in a queue."""
+    return RUN_PREFIX + keys.record("")
+
+
+def job_of_chunk(key: str) -> str | None:
+    """Returns the id of the job that a chunk belongs to, or None for any other key."""
+    head = _head(key)
+    return None if head is None else head.rpartition(":")[2]
 
 
 def _head(part: str) -> str | None:

@@ -9,15 +9,15 @@ from typing import Literal, NamedTuple
 
 from msgspec.structs import replace
 
-from agi.core.dht.errors import InvalidRequest, InvalidValue, StorageCorrupt
-from agi.core.dht.jobs.gates import Dependency, entry_pages
+from agi.core.dht.errors import AccessDenied, InvalidRequest, InvalidValue, NotFound, StorageCorrupt
+from agi.core.dht.jobs.gates import PAGE, Dependency, entry_pages
 from agi.core.dht.jobs.records import JOB_ID_BYTES, History, JobRecord, Result, checked_job_id, job_id_of
 from agi.core.dht.jobs.submitted import JobRecords
 from agi.core.dht.queues.keys import QueueKeys
 from agi.core.dht.queues.store import QueueStore
 from agi.core.dht.runs import histories
 from agi.core.dht.runs.histories import INDEX, Answer, Call, CallKind, Outcome, decode_index, decode_prompt
-from agi.core.dht.runs.history_parts import chunk_key
+from agi.core.dht.runs.history_parts import chunk_key, chunk_prefix, job_of_chunk
 
 PROMPT_BYTES_MAX = 1024 * 1024
 """The largest payload of a question, and the largest answer."""
@@ -72,7 +72,7 @@ class Runs:
         return {chunk_key(record_key, chunk): value for chunk, value in chunks.items()}
 
     async def calls(self, record: JobRecord) -> dict[str, Call]:
-        """Returns a job's calls by name. It takes a request for each index chunk. Raises StorageCorrupt."""
+        """Returns a job's calls by name. It takes a request for each index chunk. Raises NotFound, StorageCorrupt."""
         if record.history is None:
             return {}
         newest_first: list[bytes] = []
@@ -80,6 +80,8 @@ class Runs:
         while ids:
             chunks = [chunk for chunk in await self._read(record, ids) if chunk is not None]
             if len(chunks) < len(ids):
+                if (await self._records.get(record.job_id)).history is None:  # See `delete_unused_chunks`.
+                    raise NotFound(f"the history of job {record.name} has just been deleted")
                 raise StorageCorrupt(f"a part of the history of job {record.name} is missing: submit it again")
             ids = decode_index(chunks.pop(0)) if ids[0].startswith(INDEX) else []
             newest_first += reversed(chunks)
@@ -122,6 +124,19 @@ class Runs:
         """Describes a job's calls, in the order in which they were first stored."""
         calls = (await self.calls(record)).values()
         return [_described(call) for call in calls if call.has_ended or call.kind != "step"]
+
+    async def delete_unused_chunks(self) -> None:
+        """Frees the histories of the runs that are done or gone, which takes the nodes hours. The chunks are listed
+        before the records are read, so none belongs to a later run with the same id."""
+        try:
+            listed = await self._store.list_keys(chunk_prefix(self._keys))
+        except AccessDenied:  # The role may not list them, or the node is older.
+            return
+        for start in range(0, len(listed), PAGE):
+            job_ids = {key: job_id for key in listed[start : start + PAGE] if (job_id := job_of_chunk(key))}
+            records = await self._records.read(set(job_ids.values()))
+            ended = {job_id for job_id, record in records.items() if record is None or record.state == "done"}
+            await self._store.delete([key for key, job_id in job_ids.items() if job_id in ended])
 
     # --- questions
 

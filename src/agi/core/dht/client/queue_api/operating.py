@@ -115,3 +115,4 @@ class OperatingCalls(QueueBase[Body, Returned]):
         """
         await self._lanes.delete(partial(self._manager.resolver.advance, self.name))
         self._manager.opened_lanes.clear()
+        await Runs(self._adding.store, self._adding.keys).delete_unused_chunks()

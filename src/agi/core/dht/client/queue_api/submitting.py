@@ -28,6 +28,7 @@ from agi.core.dht.jobs.digests import Inputs, dependency_digests
 from agi.core.dht.jobs.gates import read_dependencies
 from agi.core.dht.jobs.records import dependency_name, job_id_named, job_id_of
 from agi.core.dht.queues.arguments import DELAY_S_MAX, timeout_of
+from agi.core.dht.runs.runs import Runs
 from agi.core.dht.runtime.tasks import all_of
 from agi.core.dht.types import check_timeout, whole_number
 
@@ -238,7 +239,9 @@ class SubmittingCalls(QueueBase[Body, Returned]):
             if lost := next((job for job in after if job.queue == self.name and job.job.hex() not in kept), None):
                 name = dependency_name(lost, (await read_dependencies(self._adding.store, [lost]))[lost])
                 raise InvalidRequest(f"keep must include the dependencies of its jobs; it lacks {name}")
-        return await prune(Submitter(self._manager, self._lanes), kept)
+        count = await prune(Submitter(self._manager, self._lanes), kept)
+        await Runs(self._adding.store, self._adding.keys).delete_unused_chunks()
+        return count
 
     def handle(self, job_id: str = "", *, key: str = "") -> JobHandle[Returned]:
         """Returns the handle of a job that any client has submitted to this queue, by its id or its key. It makes no

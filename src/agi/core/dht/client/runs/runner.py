@@ -107,6 +107,7 @@ class Runner:
         return None
 
     async def end_step(self, name: str, outcome: Outcome) -> Call:
+        self._callers[name] = asyncio.current_task()  # A blocking job has another task for each half of a step.
         self._grow(len(outcome.value))
         call = self._note(Call(name, "step", [outcome]))
         if not outcome.is_failure:
@@ -264,7 +265,7 @@ class Runner:
     async def _save(self, *, with_failures: bool) -> None:
         """Steps that end together share a write. A failure is stored only once the function has gone on."""
         async with self._lock:
-            if self._delivery.abandoned:
+            if self._delivery.abandoned or self._attempt.cancelled:
                 raise asyncio.CancelledError
             if calls := [call for call in self._unsaved.values() if with_failures or not call.failures]:
                 await self._add(calls)
@@ -339,12 +340,16 @@ class Runner:
         if not self._is_blocking and self._delivery.task is not asyncio.current_task():  # Its own call raises.
             self._delivery.interrupt()
 
+    def interrupt_calls(self) -> None:
+        """Cancels the calls in progress. They would otherwise wait for as long as the store is full."""
+        for task in filter(None, self._callers.values()):
+            task.cancel()
+
     async def end(self, error: BaseException | None) -> DescribedFailure | str | None:
         """Acts on the end of the function. Returns how the attempt has ended, or None if `error` says that."""
         delivery = self._delivery
         self._stopped.set()
-        for task in filter(None, self._callers.values()):  # Those that `asyncio.gather` has left, for example.
-            task.cancel()
+        self.interrupt_calls()  # Those that `asyncio.gather` has left, for example.
         if self._attempt.cancelled or not delivery.is_held or not delivery.worker.may_run_jobs():
             return None
         try:
