@@ -9,7 +9,8 @@ from unittest import mock
 
 import pytest
 from cluster import LOST, Cluster
-from streams.streams_support import chores_done, cut_off, head_in, listed, lose_replies, values_of
+from queues.test_queue_full_store import SmallDisk
+from streams.streams_support import chores_done, cut_off, head_in, listed, lose_replies, stored_chunks, values_of
 from waiting import HANG_S, until
 
 from agi.core.dht import (
@@ -27,6 +28,7 @@ from agi.core.dht import (
 from agi.core.dht.client.streams import writer as writers
 from agi.core.dht.protocol.registers import streams as commands
 from agi.core.dht.protocol.wire.messages import Update
+from agi.core.dht.ring import token_bytes
 
 
 async def write(stream, name, *values):
@@ -254,6 +256,24 @@ async def test_a_full_store_stops_a_writer_and_lets_its_stream_be_deleted(size):
         assert await stream.delete()
         await chores_done(client)
         assert await client.count_keys() == 0
+
+
+@pytest.mark.parametrize("limit", [{"max_length": 3}, {"max_bytes": 7000}], ids=str)
+@pytest.mark.parametrize("chunks", [3, 32, 65, 100])
+async def test_a_lower_limit_trims_a_stream_in_a_full_store(chunks, limit):
+    async with Cluster(1, factor=1, store=lambda _: SmallDisk(token_bytes("xxh3"), max_mb=1)) as cluster:
+        client = await cluster.client()
+        values = [b"%3000d" % number for number in range(chunks)] + [b"the last event, which sets the limit"]
+        for value in values[:-1]:
+            await client.stream("s").append(value)
+        await chores_done(client)
+        cluster.stores[0].shortage = StorageFull("no room")
+        with pytest.raises(StorageFull):
+            await client.stream("s", max_length=1000).append(values[-1])
+        await client.stream("s", **limit).append(values[-1])
+        await chores_done(client)
+        assert await values_of(client.stream("s").read()) == values[-3:]
+        assert len(await stored_chunks(client)) == 2
 
 
 @pytest.mark.real_time

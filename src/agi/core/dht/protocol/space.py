@@ -33,6 +33,7 @@ from agi.core.dht.protocol.registers.consensus import (
     READ_VALUE,
     REMOVE,
     RESOLVE,
+    STREAM,
     TRY_ABORT,
     State,
     is_register,
@@ -40,6 +41,7 @@ from agi.core.dht.protocol.registers.consensus import (
 )
 from agi.core.dht.protocol.registers.operations import apply
 from agi.core.dht.protocol.registers.queues import CHECK_ROOM, adds_inline_jobs, job_of, pack
+from agi.core.dht.protocol.registers.streams import is_trimming
 from agi.core.dht.protocol.wire.messages import Op
 from agi.core.dht.types import LOCK_PREFIX
 
@@ -263,7 +265,10 @@ def demand_of_op(op: Op, stored: bytes | None, now_ms: int) -> SpaceDemand:
     before = replace(state_of(stored), intent=None, link=None)
     if op.tx is None:
         after, _ = apply(op, op.key, before, now_ms, lambda above: above + 1)
-        return demand_of_change(op.key, before.value, after.value)
+        demand = demand_of_change(op.key, before.value, after.value)
+        if op.kind == STREAM and before.value and after.value and is_trimming(before.value, after.value):
+            return SpaceDemand(min(demand.growth, -1), demand.size)
+        return demand
     if op.tx.demand is not None:
         return SpaceDemand(*op.tx.demand)
     if op.tx.keeps or op.tx.deletes:

@@ -17,6 +17,7 @@ from agi.core.dht.errors import (
     DHTError,
     OutcomeUnknown,
     Reason,
+    StorageFull,
     TimedOut,
     reason_of,
 )
@@ -195,12 +196,16 @@ class StreamStore:
             plan([inline], [self._add_chunk(chunks, inline.members)])
         while below := next_fold(head):
             plan(below, [self._add_index(chunks, below)])
+        moves = len(replacements)
         if (index := index_to_open(head)) is not None:
             (stored,) = await self.read_chunks([index])
             if stored is not None:
                 plan([index], segments_in(stored))
-        if replacements:  # Otherwise the index is missing, and the reply would ask for the same chore again.
+        try:
             await self._put(chunks, None)
+        except StorageFull:  # Opening the index needs no new chunk, and frees space.
+            del replacements[:moves]
+        if replacements:  # Otherwise the index is missing, and the reply would ask for the same chore again.
             await self.send(Compact(replacements), None, stored_at)
 
     async def _delete_later(self, dropped: list[Segment], unused: list[Segment]) -> None:

@@ -352,6 +352,13 @@ def _configure(head: StreamHead, settings: Settings) -> None:
 # --- retention
 
 
+def is_trimming(old: bytes, new: bytes) -> bool:
+    """Returns whether a change of the head drops events, or may be a step towards deleting their chunks."""
+    before, after = head_of(old), head_of(new)
+    drops_events = (after.dropped, after.dropped_bytes) > (before.dropped, before.dropped_bytes)
+    return drops_events or index_to_open(before) is not None
+
+
 def _has_dropped_events(head: StreamHead) -> bool:
     return head.dropped > head.base or head.dropped_bytes > 0
 
