@@ -17,6 +17,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
+from waiting import blocking_until
 
 from agi.core.dht import TEXT, SyncDHTClient
 
@@ -32,13 +33,23 @@ SERVERS = {
     "gevent with preload": f"{GUNICORN} --preload --worker-class gevent",
     "uvicorn": "uvicorn --fd {} --interface wsgi app:app",
 }
+STREAMING = """
+log = client.stream("log", codec=TEXT)
+
+@app.get("/output/<job_id>")
+def output(job_id):
+    with log.writer(job_id) as writer:
+        writer.write("requested")
+    events = client.stream(job_id, codec=TEXT).follow(until=reports.handle(job_id))
+    return (event.value for event in events)
+"""
 
 
 @contextmanager
 def serving(command: str, folder: Path):
     """Yields a function that makes a request. The server must then end cleanly."""
     blocks = re.findall(r"^```python\n(.*?)^```", PAGE.read_text(encoding="utf-8"), re.MULTILINE | re.DOTALL)
-    (folder / "app.py").write_text("\n".join(blocks), encoding="utf-8")
+    (folder / "app.py").write_text("\n".join([*blocks, STREAMING]), encoding="utf-8")
     opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
     def ask(path: str, body: bytes | None = None) -> tuple[int, bytes]:
@@ -73,15 +84,20 @@ def serving(command: str, folder: Path):
 
 
 @pytest.mark.parametrize("server", SERVERS)
-def test_the_cache_the_rate_limiter_and_the_jobs_work(server: str, tmp_path: Path) -> None:
+def test_the_cache_the_rate_limiter_the_jobs_and_their_streams_work(server: str, tmp_path: Path) -> None:
     with SyncDHTClient.open(tmp_path / "state") as client, serving(SERVERS[server], tmp_path) as ask:
         client.put("setting:greeting", b"welcome")
         with ThreadPoolExecutor(8) as pool:
             assert set(pool.map(ask, ["/"] * 16)) == {(200, b"welcome")}
             status, order = ask("/reports", b"sales")
             assert status == 202
+            job_id = json.loads(order)["id"]
+            output = pool.submit(ask, f"/output/{job_id}")
+            blocking_until(lambda: "requested" in [event.value for event in client.stream("log", codec=TEXT).read()])
+            client.stream(job_id).append_many([b"SAL", b"ES"])
             assert client.queue("reports", codec=TEXT).work(str.upper, idle=0) == 1
-            assert json.loads(ask(f"/reports/{json.loads(order)['id']}")[1]) == {"state": "done", "report": "SALES"}
+            assert output.result() == (200, b"SALES")
+            assert json.loads(ask(f"/reports/{job_id}")[1]) == {"state": "done", "report": "SALES"}
             assert ask("/reports/nonsense")[0] == ask(f"/reports/{'0' * 24}")[0] == 404
             client.delete("rate-limit:127.0.0.1")
             began = time.monotonic()
