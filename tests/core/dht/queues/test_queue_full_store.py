@@ -13,7 +13,7 @@ from cluster import Cluster
 from still_time import StillLoop
 
 from agi.core.dht import DHTClient
-from agi.core.dht.errors import NotFound, StorageFull
+from agi.core.dht.errors import NotFound, StorageFull, TimedOut
 from agi.core.dht.ring import token_bytes
 from agi.core.dht.storage.memory import MemoryStore
 
@@ -177,5 +177,34 @@ def test_a_graph_of_jobs_drains_a_full_store(runner: asyncio.Runner, kind: type[
             assert [(await each.status()).state for each in (last, doomed)] == ["done", "failed"]
             assert (await queue.join()).failed == 2
             assert [key async for key in client.iterate_keys("queue:jobs:job-pending:")] == []
+
+    runner.run(run())
+
+
+@pytest.mark.parametrize("group", ["", "tenant"])
+def test_a_large_join_with_a_key_finishes_in_a_full_store(runner: asyncio.Runner, group: str) -> None:
+    async def run() -> None:
+        cluster = Cluster(1, factor=1, store=lambda _: MemoryStore(token_bytes("xxh3"), max_mb=2))
+        async with cluster, asyncio.timeout(120):
+            client = await cluster.client()
+            frames, joins = map(client.queue, ("frames", "joins"))
+            inputs = await frames.submit_many([b""] * 350)
+            small_result, large_result = await joins.submit_many(
+                [b"1", b"5000"], keys=["a", "b"], after=inputs, group=group
+            )
+            await frames.work(lambda _: asyncio.sleep(0), concurrency=16, idle=0)
+            await fill_with_values(client)
+
+            async def do(body: bytes) -> bytes:
+                return bytes(int(body))
+
+            working = asyncio.create_task(joins.work(do, concurrency=2))
+            assert await small_result.result(60) == bytes(1)
+            with pytest.raises(TimedOut):  # That result adds data.
+                await large_result.result(10)
+            await client.delete_prefix("False:")
+            assert await large_result.result(30) == bytes(5000)
+            joins.stop()
+            await working
 
     runner.run(run())

@@ -24,6 +24,7 @@ from msgspec.structs import astuple, replace
 from agi.core.dht.errors import UNREADABLE, InvalidRequest
 from agi.core.dht.jobs.digests import Inputs, Origin
 from agi.core.dht.parts.journals import RUN_MARK
+from agi.core.dht.protocol.formats.chunked_list import mark_as_moved
 from agi.core.dht.protocol.invariants import violated
 from agi.core.dht.queues.arguments import idempotency_key_of
 from agi.core.dht.queues.texts import job_name, truncate_error
@@ -39,7 +40,7 @@ ENTRY_ID_BYTES = 16
 ID_PREFIX_BYTES = 4
 """The length of the prefix that the ids of a client's jobs share, unless they have idempotency keys."""
 FAILED_RECORD_BYTES = 3600
-"""A traceback loses its first lines if the record would exceed this size, because a full store must accept it."""
+"""A full store accepts a record of this size, so a traceback loses its first lines if the record would exceed it."""
 HOLD_S = 366 * 86400.0
 """What is added to `keep_s` while other jobs depend on a job. It is the longest `result_ttl`, so the sum shows the
 hold."""
@@ -386,8 +387,16 @@ class JobRecord(msgspec.Struct, array_like=True, frozen=True):
         fields = astuple(self)
         for count, defaults in _OMITTED:
             if fields[count:] == defaults:
-                return _encode(fields[:count])
-        return RUN_MARK + _encode(fields if self.parent else fields[:-1] if self.group else fields[:-2])
+                return self._encoded(fields[:count])
+        return RUN_MARK + self._encoded(fields if self.parent else fields[:-1] if self.group else fields[:-2])
+
+    def _encoded(self, fields: tuple[object, ...]) -> bytes:
+        """A full store must accept the origin of a large join. It is smaller than the gate, which is deleted next."""
+        encoded = _encode(fields)
+        if self.origin is None or len(encoded) <= FAILED_RECORD_BYTES:
+            return encoded
+        is_otherwise_small = len(encoded) - len(_encode(self.origin)) <= FAILED_RECORD_BYTES
+        return mark_as_moved(encoded) if is_otherwise_small else encoded
 
 
 _OMITTED = [(count, astuple(JobRecord(b"", "", 0))[count:]) for count in _SHORT_LAYOUTS]

@@ -40,7 +40,7 @@ from agi.core.dht.protocol.registers.consensus import (
     state_of,
 )
 from agi.core.dht.protocol.registers.operations import apply
-from agi.core.dht.protocol.registers.queues import CHECK_ROOM, adds_inline_jobs, job_of, pack
+from agi.core.dht.protocol.registers.queues import CHECK_ROOM, GROUPS_MARK, adds_inline_jobs, job_of, pack
 from agi.core.dht.protocol.registers.streams import is_trimming
 from agi.core.dht.protocol.wire.messages import Op
 from agi.core.dht.types import LOCK_PREFIX
@@ -152,6 +152,8 @@ def demand_of_change(key: bytes, old: bytes | None, new: bytes | None) -> SpaceD
             return FREES_SPACE
         if kind == b"~state" and old is not None and size <= SMALL_BYTES:
             return FREES_SPACE  # A submitted job starts, ends or is cancelled.
+        if kind == b"~state" and old is not None and is_moved(new.removeprefix(GROUPS_MARK)):
+            return SpaceDemand(-1, size)  # A large join ends, and its origin replaces its gate (J21).
         if kind == b"~edge":
             return SpaceDemand(0, size)  # It belongs to a job that was admitted.
         if _moves_jobs(kind, new):
