@@ -15,7 +15,7 @@ from agi.core.dht.client import DHTClient
 from agi.core.dht.client.extension import core_of
 from agi.core.dht.errors import DHTError
 from agi.core.dht.protocol.access import ENDS_CHANNEL, PAUSE_NOTICE, PUBLISH
-from agi.core.dht.transport.write_pauses import WritePauses
+from agi.core.dht.runtime.write_pauses import WritePauses
 
 PAUSE_S = 0.4
 """Short enough for a write that then retries for STEP_S to reply within redis-py's default timeout."""
@@ -49,7 +49,7 @@ class StarvedReads:
 
     def take_notice(self, notice: bytes) -> None:
         """Begins or ends a pause of this port's writes."""
-        self._pauses.take_notice(notice)
+        self._pauses.update(*notice.split(ENDS_CHANNEL))
 
     async def let_finish(self, names: Collection[str]) -> None:
         """Waits for the reads that are noted now and have any of these keys."""

@@ -9,8 +9,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Collection
 
-from agi.core.dht.protocol.access import ENDS_CHANNEL
-
 
 class WritePauses:
     """The pauses that are in effect in this process, each for at most `longest_s`."""
@@ -19,9 +17,8 @@ class WritePauses:
         self._longest_s = longest_s
         self.active: dict[bytes, tuple[set[bytes], asyncio.Future[None]]] = {}
 
-    def take_notice(self, notice: bytes) -> None:
-        """Begins or ends a pause (protocol/access.py, PAUSE_NOTICE)."""
-        pause_id, *keys = notice.split(ENDS_CHANNEL)
+    def update(self, pause_id: bytes, *keys: bytes) -> None:
+        """Begins a pause of these keys, or ends it if there are none."""
         self._end(pause_id)
         if keys:
             loop = asyncio.get_running_loop()
