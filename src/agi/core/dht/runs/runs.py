@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping, Sequence
+from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from functools import partial
 from typing import Literal, NamedTuple
@@ -80,7 +81,7 @@ class Runs:
         while ids:
             chunks = [chunk for chunk in await self._read(record, ids) if chunk is not None]
             if len(chunks) < len(ids):
-                if (await self._records.get(record.job_id)).history is None:  # See `delete_unused_chunks`.
+                if (await self._records.get(record.job_id)).history is None:  # See `freeing_histories`.
                     raise NotFound(f"the history of job {record.name} has just been deleted")
                 raise StorageCorrupt(f"a part of the history of job {record.name} is missing: submit it again")
             ids = decode_index(chunks.pop(0)) if ids[0].startswith(INDEX) else []
@@ -125,13 +126,15 @@ class Runs:
         calls = (await self.calls(record)).values()
         return [_described(call) for call in calls if call.has_ended or call.kind != "step"]
 
-    async def delete_unused_chunks(self) -> None:
-        """Frees the histories of the runs that are done or gone, which takes the nodes hours. The chunks are listed
-        before the records are read, so none belongs to a later run with the same id."""
+    @asynccontextmanager
+    async def freeing_histories(self) -> AsyncIterator[None]:
+        """Frees the histories of the runs that are done or gone after the block, which takes the nodes hours. The
+        chunks are listed before the records are read, so none belongs to a later run with the same id."""
         try:
             listed = await self._store.list_keys(chunk_prefix(self._keys))
         except AccessDenied:  # The role may not list them, or the node is older.
-            return
+            listed = []
+        yield
         for start in range(0, len(listed), PAGE):
             job_ids = {key: job_id for key in listed[start : start + PAGE] if (job_id := job_of_chunk(key))}
             records = await self._records.read(set(job_ids.values()))

@@ -113,6 +113,6 @@ class OperatingCalls(QueueBase[Body, Returned]):
         Running jobs are not interrupted, and workers go on with an empty queue. The call is not atomic, so stop the
         producers first. If it fails, repeat it.
         """
-        await self._lanes.delete(partial(self._manager.resolver.advance, self.name))
-        self._manager.opened_lanes.clear()
-        await Runs(self._adding.store, self._adding.keys).delete_unused_chunks()
+        async with Runs(self._adding.store, self._adding.keys).freeing_histories():
+            await self._lanes.delete(partial(self._manager.resolver.advance, self.name))
+            self._manager.opened_lanes.clear()

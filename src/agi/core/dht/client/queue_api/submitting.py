@@ -239,9 +239,8 @@ class SubmittingCalls(QueueBase[Body, Returned]):
             if lost := next((job for job in after if job.queue == self.name and job.job.hex() not in kept), None):
                 name = dependency_name(lost, (await read_dependencies(self._adding.store, [lost]))[lost])
                 raise InvalidRequest(f"keep must include the dependencies of its jobs; it lacks {name}")
-        count = await prune(Submitter(self._manager, self._lanes), kept)
-        await Runs(self._adding.store, self._adding.keys).delete_unused_chunks()
-        return count
+        async with Runs(self._adding.store, self._adding.keys).freeing_histories():
+            return await prune(Submitter(self._manager, self._lanes), kept)
 
     def handle(self, job_id: str = "", *, key: str = "") -> JobHandle[Returned]:
         """Returns the handle of a job that any client has submitted to this queue, by its id or its key. It makes no
