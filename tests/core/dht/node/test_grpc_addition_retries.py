@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import itertools
 from collections import Counter
 from typing import Any
@@ -143,6 +144,20 @@ async def test_a_later_call_does_not_hide_the_jobs_of_a_failed_one(monkeypatch: 
         for request in later, failing:
             assert await call(service, request) == pb.AddJobsResponse()
         assert (await (await cluster.client()).queue("q").status()).waiting == 2
+
+
+async def test_a_receipt_without_a_slot_has_an_unknown_outcome(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Version 0.17.0 has stored such receipts."""
+    request = pb.AddJobsRequest(queue="q", bodies=[b"job"], idempotency_key="id")
+    async with Cluster(1) as cluster:
+        (service,) = services(cluster)
+        with monkeypatch.context() as patch:
+            patch.setattr(keyed_additions.ReceiptSlots, "reserve", lambda _: contextlib.nullcontext())
+            await call(service, request)
+        result = await call(service, request)
+        assert isinstance(result, Failed)
+        assert (result.status, result.detail.retryable) == (grpc.StatusCode.UNKNOWN, False)
+        assert (await (await cluster.client()).queue("q").status()).waiting == 0
 
 
 def test_sequential_calls_share_a_slot() -> None:

@@ -77,7 +77,8 @@ class _ClaimedQueueStore(CallQueueStore):
         return await super()._retry(partial(self._try_adding, head, command, op), RESEND_S)
 
     async def _try_adding(self, key: str, command: AddJobs, op: Op, timeout: float) -> QueueAnswer:
-        assert command.slot is not None, "only a slot lets the queue recognize another attempt"
+        if command.slot is None:  # Without one, as in a receipt of version 0.17.0, the queue recognizes no attempt.
+            raise _Forgotten
         left_s = RESEND_S - self._claim.age_s
         if left_s < TRY_S:
             left_s = RESEND_S
