@@ -11,7 +11,7 @@ from cluster import LOST
 from streams.streams_support import cut_off, values_of
 from waiting import HANG_S, blocking_until, until
 
-from agi.core.dht import FenceRejected, SyncDHTClient
+from agi.core.dht import FenceRejected, JobLost, SyncDHTClient
 from agi.core.dht.protocol.registers.consensus import STREAM
 from agi.core.dht.protocol.wire.messages import Update
 
@@ -191,3 +191,30 @@ async def test_an_old_attempt_cannot_end_the_job_during_its_retry(cluster, clien
         async with working(client.queue("q"), live):
             shown = await values_of(client.stream("s").follow(until=job))
     assert (shown, await job.result()) == ([None, b"old", None, b"new", b"end"], b"new")
+
+
+async def test_an_old_attempt_cannot_end_the_job_in_a_transaction_either(cluster, client):
+    """E12: the nodes' clocks step forward, so its lease has expired although its worker still counts on it."""
+    old = await cluster.client(host="old")
+    queue = old.queue("q", lease=600)
+    is_retried = asyncio.Event()
+    has_tried = asyncio.Event()
+
+    async def overtaken(body):
+        await write(old.stream("s"), b"old")
+        cluster.pass_time(1_200_000)
+        async with working(client.queue("q"), live):
+            await is_retried.wait()
+            with contextlib.suppress(JobLost):
+                await old.transact(lambda tx: queue.current_job().done(b"old", tx=tx))
+            has_tried.set()
+            await job.result()
+
+    async def live(body):
+        is_retried.set()
+        await has_tried.wait()
+        return b"new"
+
+    job = await client.queue("q").submit(b"")
+    async with working(queue, overtaken):
+        assert await job.result() == b"new"
