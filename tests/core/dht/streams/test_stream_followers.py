@@ -11,6 +11,7 @@ from streams.streams_support import cut_off, following, listed, values_of
 from waiting import until
 
 from agi.core.dht import AccessDenied, ClientClosed, EventsDropped, InvalidRequest, JobCancelled, JobFailed
+from agi.core.dht.client.core import topology
 from agi.core.dht.client.streams import heads
 from agi.core.dht.protocol.formats.streams import as_loaded
 from agi.core.dht.protocol.wire.messages import Changes, Get, ReplicaRead
@@ -115,6 +116,30 @@ async def test_a_restored_stream_reuses_no_offset(client, in_transaction):
         for events in (stream.read(lost), stream.follow(lost)):
             with pytest.raises(EventsDropped, match="restored"):
                 await values_of(events)
+
+
+@pytest.mark.parametrize("in_transaction", [False, True])
+async def test_a_client_that_runs_through_a_restore_reuses_no_offset(in_transaction, monkeypatch):
+    """E11: it reconnects to a lone node before it has polled the new topology."""
+    monkeypatch.setattr(topology, "REFRESH_MIN_S", 1000)
+    async with Cluster(1, factor=1) as cluster:
+        client = await cluster.client()
+        stream = client.stream("s")
+        await stream.append(b"saved")
+        backup = await client.get("stream:s")
+        lost = await stream.append(b"lost")
+        await cluster.down(0)
+        await cluster.renewed(0)
+        await cluster.settled()
+        operator = await cluster.client(host="operator")
+        await operator.put("stream:s", backup)
+        await asyncio.sleep(2)
+
+        append = partial(stream.append, b"new")
+        first = await (client.transact(lambda tx: append()) if in_transaction else append())
+        assert first > lost
+        assert await operator.stream("s").append(b"next") == first + 1
+        assert await (client.transact(lambda tx: append()) if in_transaction else append()) == first + 2
 
 
 @pytest.mark.parametrize("has_jumped", [False, True])

@@ -127,11 +127,8 @@ class StreamStore:
         now_ms = self.core.time.expiry_ms()
         return now_ms and now_ms + int(left_s * 1000)
 
-    def lineage(self) -> str:
-        return str(self.core.live().cluster.topology.get("lineage", ""))
-
     async def append(self, batch: Batch, timeout: float | None, writer: WriterPosition | None = None) -> int:
-        command = Append(batch.events, batch.chunks, batch.last_size, self.settings, writer, self.lineage())
+        command = Append(batch.events, batch.chunks, batch.last_size, self.settings, writer)
         return await self.send(command, timeout, batch.stored_at)
 
     async def prepare(self, events: list[bytes], timeout: float | None, *, as_chunks: bool = False) -> Batch:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from agi.core.dht.client.api.admin.status import fetch_topology
 from agi.core.dht.client.api.features import require
 from agi.core.dht.client.api.transactions import (
     Transaction,
@@ -41,6 +42,8 @@ async def append_in(tx: Transaction, store: StreamStore, events: list[bytes]) ->
     await require(core, STREAMS)
     key = store.key.encode()
     value = await tx.get(store.key)
+    # After the read, which may have been the first request to a restored cluster (E11).
+    lineage = core.live().cluster.topology.get("lineage") or (await fetch_topology(core)).get("lineage", "")
     now_ms = core.time.expiry_ms() or core.clock.wall_ms()
     if value is None:  # An earlier stream may have been deleted by a node with a faster clock (E7).
         version, _ = await last_version(core, key, max(seconds_left(tx), TRY_MIN_S), counted=False)
@@ -49,8 +52,8 @@ async def append_in(tx: Transaction, store: StreamStore, events: list[bytes]) ->
         value = written.value
 
     segments, chunks = ([], {}) if fit_inline(events) else store.pack(events)
-    command = Append([] if segments else events, segments, len(events[-1]), store.settings, lineage=store.lineage())
-    outcome = apply(value, command, now_ms, in_transaction=True)
+    command = Append([] if segments else events, segments, len(events[-1]), store.settings)
+    outcome = apply(value, command, now_ms, lineage, in_transaction=True)
     assert outcome.value is not None
     tx.put(store.key, outcome.value, outcome.ttl_ms / 1000 if outcome.ttl_ms else None)
     for chunk_key, chunk in chunks.items():

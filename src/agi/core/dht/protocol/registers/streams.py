@@ -82,7 +82,6 @@ class Append(msgspec.Struct, array_like=True, tag=0):
 
     Attributes:
         last_size: the size of the last event.
-        lineage: that of the cluster, or empty if the sender knows the topology only from an older node.
     """
 
     events: list[bytes]
@@ -90,7 +89,6 @@ class Append(msgspec.Struct, array_like=True, tag=0):
     last_size: int
     settings: Settings
     writer: WriterPosition | None = None
-    lineage: str = ""
 
 
 class Replacement(msgspec.Struct, array_like=True):
@@ -200,8 +198,11 @@ def _is_chunk(segment: Segment) -> bool:
     return has_id and segment.level >= PIECE and segment.count > 0 and not segment.start and not segment.members
 
 
-def apply(value: bytes | None, command: Command, now_ms: int, *, in_transaction: bool = False) -> Outcome:
+def apply(
+    value: bytes | None, command: Command, now_ms: int, lineage: str = "", *, in_transaction: bool = False
+) -> Outcome:
     """Applies a command to a head record. `now_ms` must not precede the deletion of an earlier stream with this key.
+    `lineage` is the cluster's, and may be left out if the outcome will not be stored.
 
     Raises StreamClosed, FenceRejected, EventsDropped, InvalidRequest, InvalidValue, StorageCorrupt.
     """
@@ -221,7 +222,7 @@ def apply(value: bytes | None, command: Command, now_ms: int, *, in_transaction:
             return Outcome(value, earlier_result)
         if command.events and not in_transaction and _inline_bytes(head) > INLINE_BYTES_MAX:
             return Outcome(value, HEAD_FULL)
-        _jump_if_restored(head, command.lineage, now_ms)
+        _jump_if_restored(head, lineage, now_ms)
         _append(head, command, now_ms)
         result = head.end
         ttl_ms = _ttl_ms(head, now_ms)
