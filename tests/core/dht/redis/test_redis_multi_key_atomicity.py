@@ -17,7 +17,7 @@ from agi.core.dht.client.extension import core_of
 from agi.core.dht.coordinator.transactions import IntentResolver
 from agi.core.dht.node import held_requests
 from agi.core.dht.protocol.access import ENDS_CHANNEL, PAUSE_NOTICE, PUBLISH, Permissions, denies_query
-from agi.core.dht.protocol.wire.messages import Query
+from agi.core.dht.protocol.wire.messages import Delete, Query
 from agi.core.dht.redis.commands import batched
 from agi.core.dht.redis.commands.batched import ATOMIC_DELETE_BYTES_MAX
 from agi.core.dht.redis.engine import snapshots, starved_reads
@@ -243,6 +243,41 @@ async def test_a_native_write_waits_for_the_end_of_a_pause(is_direct: bool, is_e
         await asyncio.sleep(0.02)
         assert write.done()
         assert await native.get("a") == b"new"
+
+
+@pytest.mark.parametrize("level", ["QUORUM", "ALL"])
+@pytest.mark.parametrize("follower", ["put", "get", "incr"])
+async def test_a_pause_fails_no_call_with_a_short_timeout(level: str, follower: str) -> None:
+    async with Cluster(3) as cluster:
+        ask = await port_of(cluster, 0)
+        native = await cluster.client()
+        await native.put("a", b"old")
+        async with ask.session.port.starved_reads.pause_writes(["a", "b"]):
+            await asyncio.sleep(0.01)
+            write = asyncio.create_task(native.put("a", b"first", consistency=level))
+            await asyncio.sleep(0.01)
+            if follower == "put":
+                await native.put("a", b"second", timeout=0.15)
+            elif follower == "get":
+                assert await native.get("a", timeout=0.15) in (b"old", b"first")
+            else:
+                assert await native.incr("unrelated", timeout=0.15) == 1
+        await write
+
+
+async def test_a_paused_grpc_write_holds_back_only_the_calls_for_its_keys() -> None:
+    async with Cluster(1, factor=1) as cluster:
+        held = cluster.node(0).held
+        started = []
+        held.take_pause_notice(ENDS_CHANNEL.join([PAUSE_NOTICE, b"ada:1"]))
+        for number, keys in enumerate([[b"ada:1", b"ada:2"], [b"bob:1"], [b"ada:2"], [b"bob:2"]]):
+            start = held.prefetching(lambda request, _: started.append(request.id))
+            start(Delete(number, 1, 2000, keys), print)
+        assert started == [1, 3]
+        held.take_pause_notice(PAUSE_NOTICE)
+        await asyncio.sleep(0.01)
+        assert started == [1, 3, 0, 2]
+        assert not held.count
 
 
 async def test_a_read_finds_a_gap_between_the_heartbeats_of_many_native_writers() -> None:
