@@ -73,8 +73,8 @@ async def resubmitting_users(
 
 def _beyond_limit(queue: str, key: str) -> JobChanged:
     return JobChanged(
-        f"in queue {queue!r:.100}, the key {key!r:.100} has got a new job, but a job that this client submitted "
-        f"earlier depends on it through postpone(after=), and is now stale. A client can repeat only its last "
+        f"in queue {queue!r:.100}, a new job with the key {key!r:.100} may leave an earlier job of this client stale, "
+        "which depends on it through postpone(after=). A client can repeat only its last "
         f"{finders.REMEMBERED_BYTES_MAX >> 20} MiB of such submissions: submit those jobs after their inputs, and run "
         "the script again"
     )
