@@ -302,6 +302,24 @@ async def test_delayed_jobs_of_a_transaction_that_has_filled_the_store_run_once(
         assert runs == bodies
 
 
+@in_virtual_time
+async def test_streams_at_their_limits_neither_grow_in_a_full_store_nor_become_untrimmable() -> None:
+    async with tiny_cluster() as cluster:
+        client = await cluster.client()
+        names = [f"log:{number}" for number in range(8)]
+        for name in names:
+            await client.stream(name, max_length=200).append_many([bytes(500)] * 200)
+        await fill(client)
+        before = cluster.stores[0]._used
+        for name in names * 80:
+            with contextlib.suppress(StorageFull):
+                await client.stream(name).append(bytes(500))
+        assert cluster.stores[0]._used <= before + 1000
+        for name in names:
+            await client.stream(name, max_length=1).append(b"last")
+            assert [event.value async for event in client.stream(name).read()] == [b"last"]
+
+
 class RedisShop:
     """Keeps one large collection of each Redis type, and the members that each must have."""
 

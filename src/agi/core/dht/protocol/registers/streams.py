@@ -354,10 +354,12 @@ def _configure(head: StreamHead, settings: Settings) -> None:
 
 
 def is_trimming(old: bytes, new: bytes) -> bool:
-    """Returns whether a change of the head drops events, or may be a step towards deleting their chunks."""
+    """Returns whether a change of the head drops events by a new limit, or may be a step towards deleting their chunks.
+    Other appends drop events too, but their head grows, while the dropped events may share a chunk that stays."""
     before, after = head_of(old), head_of(new)
+    old_limits, new_limits = ((each.retention.max_length, each.retention.max_bytes) for each in (before, after))
     drops_events = (after.dropped, after.dropped_bytes) > (before.dropped, before.dropped_bytes)
-    return drops_events or index_to_open(before) is not None
+    return (drops_events and new_limits != old_limits) or index_to_open(before) is not None
 
 
 def _has_dropped_events(head: StreamHead) -> bool:
