@@ -242,15 +242,19 @@ async def test_cancelled_jobs_leave_a_queue_that_starts_none(cluster: Cluster) -
     assert await queue.cancel_many(await queue.submit_many([b""] * 300)) == 300
     assert (await queue.status()).waiting == 0
     await (await queue.submit(b"")).cancel()
-    assert await queue.take(timeout=0) is None
+    consumer = await cluster.client()
+    assert await consumer.queue("jobs").take(timeout=0) is None
     first, second = await queue.submit_many([b"first", b"second"])
-    async with working(queue):
+    async with working(consumer.queue("jobs")):
         assert await first.result(1) == b"first"  # The cancelled job has used up no start.
         await second.cancel()
         await queue.join(timeout=13)
+    await consumer.close()  # Its worker would stay for a while, and go on with an empty queue after the deletion.
     await queue.pause()
     await queue.delete()
-    assert [key async for key in client.iterate_keys("queue:") if ":worker" not in key] == []
+    for pause_s in (0, 0.01, 100):
+        await asyncio.sleep(pause_s)
+        assert [key async for key in client.iterate_keys("queue:") if ":worker" not in key] == []
 
 
 @in_virtual_time()
