@@ -540,9 +540,9 @@ async def test_chunks_are_collected_once_their_run_is_gone(agents):
         return await job.ask("x", "payload")
 
     async def chunks_by_job():
-        return Counter([key.split(":")[-2] async for key in agents.client.iterate_keys("run-part:queue:runs:~state")])
+        return Counter([key.split(":")[-2] async for key in agents.client.iterate_keys("queue+part:queue:runs:~state")])
 
-    own = {"run-part:1": b"x", "run-part:queue:runs:note": b"x"}
+    own = {"queue+part:1": b"x", "queue+part:queue:runs:note": b"x"}
     await agents.client.put_many(own)
     agents.serve(agent)
     names = "waits", "done", "cancelled", "pruned", "rerun"

@@ -111,7 +111,8 @@ async def test_a_role_for_a_queue_covers_its_runs_and_no_others(tmp_path):
         certificates.make(name, "agent")
     async with Cluster(1, factor=1, certificates=certificates) as cluster:
         admin = await cluster.client()
-        await _order(admin, RoleCommand("set", "agent", Role(read=("queue:{user}:",), write=("queue:{user}:",))))
+        prefixes = "queue:{user}:", "run", "queue-", "queue_", "queue.", "queue/"  # An application may use the others.
+        await _order(admin, RoleCommand("set", "agent", Role(read=prefixes, write=prefixes)))
         ann, bob = [await cluster.client(host=name) for name in ("ann", "bob")]
         runs = ann.queue("ann", tries=1)
 
@@ -135,11 +136,11 @@ async def test_a_role_for_a_queue_covers_its_runs_and_no_others(tmp_path):
         assert await asking.result(HANG_S) == "ann"
         runs.stop()
         await worker
-        for call in (bob.queue("ann").delete(), bob.count_keys("run-part:queue:ann:")):
+        for call in (bob.queue("ann").delete(), bob.count_keys("queue+part:queue:ann:")):
             with pytest.raises(AccessDenied):
                 await call
         await runs.delete()
-        assert not await admin.count_keys("run-part:")
+        assert not await admin.count_keys("queue+part:")
 
 
 @pytest.mark.parametrize("size", [10, 3000])
@@ -181,7 +182,7 @@ async def test_runs_that_have_filled_the_store_can_be_removed(way):
     async with small(MemoryStore) as (_, client):
         runs = client.queue("runs", tries=1)
         limit = client.rate_limit("model", per_second=100)
-        own = {"run-part:queue:runs:~state:note": b"x"}
+        own = {"queue+part:queue:runs:~state:note": b"x"}
 
         async def agent(body):
             job = runs.current_job()
@@ -208,7 +209,7 @@ async def test_runs_that_have_filled_the_store_can_be_removed(way):
             handles = [each for each in handles if each.id not in pruned]
             assert await runs.prune(handles) == len(pruned)
             handles.remove(done)
-            assert not await client.count_keys(f"run-part:queue:runs:~state:{done.id}")
+            assert not await client.count_keys(f"queue+part:queue:runs:~state:{done.id}")
         for run in handles:
             await run.answer((await questions_of(run))[0].id, True)
             await run.result(30)

@@ -41,7 +41,7 @@ async def head_in(client, name):
 
 
 async def stored_chunks(client):
-    return {key async for key in client.iterate_keys("stream-part:")}
+    return {key async for key in client.iterate_keys("stream+part:")}
 
 
 async def referenced_chunks(client, name):

@@ -249,7 +249,7 @@ async def test_a_missing_index_does_not_keep_a_client_compacting(client):
     for _ in range(40):
         await client.stream("s").append(bytes(3000))
     await chores_done(client)
-    await client.delete_prefix("stream-part:")
+    await client.delete_prefix("stream+part:")
     await client.stream("s", max_length=30).append(b"")
     await asyncio.wait_for(chores_done(client), 0.1)
     assert await client.stream("s").delete()
@@ -386,7 +386,7 @@ async def test_applications_keep_their_own_keys(cluster, client):
     await stream.append(bytes(3000))
     (chunk,) = await stored_chunks(client)
     similar = chunk[:-1] + ("1" if chunk.endswith("0") else "0")
-    own = dict.fromkeys(["stream:own", "stream-part:s:1", "stream-part:own", similar], await client.get(chunk))
+    own = dict.fromkeys(["stream:own", "stream+part:s:1", "stream+part:own", similar], await client.get(chunk))
     await client.put_many(own)
     taken = client.stream("own")
     for call in (taken.append(b""), taken.close(), taken.delete(), listed(taken.read()), listed(taken.follow())):
@@ -401,7 +401,7 @@ async def test_applications_keep_their_own_keys(cluster, client):
     assert {entry.key: entry.value async for entry in client.iterate_entries()} == own
 
 
-@pytest.mark.parametrize("prefix", ["stream:", "stream-part:"])
+@pytest.mark.parametrize("prefix", ["stream:", "stream+part:"])
 async def test_dropping_a_collection_deletes_the_applications_keys_but_no_stream(client, prefix):
     await client.stream("s").append(bytes(3000))
     keys = await listed(client.iterate_keys())

@@ -21,7 +21,7 @@ _INTERNAL_NAME = re.compile(
     r"|large:(?:piece|work):"
     r"|queue:[^:]*:(?:head$|~|(?:job-[a-z]+|piece|worker|worker-bell):)"
     r"|resp:(?:db[0-9]+|node|piece|port|scan):"
-    r"|run-part:queue:[^:]+:~state:"
+    r"|queue\+part:queue:[^:]+:~state:"
 )
 _DECODERS = {"lock:": unpack_lock, "vectors:": definition_of, "stream:": head_of, "rate-limit:": bucket_of}
 """Locks, collections, streams and rate limits can have any name, so only their values identify them."""

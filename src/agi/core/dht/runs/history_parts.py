@@ -1,6 +1,6 @@
 """Key layout of a run's history (runs/histories.py), whose manifest is the job's record.
 
-run-part:queue:NAME:~state:JOB:ID   a chunk of calls, an open question, or an index of earlier chunks
+queue+part:queue:NAME:~state:JOB:ID   a chunk of calls, an open question, or an index of earlier chunks
 """
 
 from __future__ import annotations

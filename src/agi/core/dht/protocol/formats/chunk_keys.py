@@ -7,12 +7,13 @@ import re
 
 WORK_PREFIX = "large:work:"
 CHUNK_PREFIX = "large:piece:"
-RUN_PREFIX = "run-part:"
+RUN_PREFIX = "queue+part:"
+"""It has no usual separator, so that a role or a scan for an application's `queue-` does not cover it."""
 
 _NAME = rb"[0-9a-f]{32}:[0-9a-f]{16}~([^:]+)"
 _PART = re.compile(rb"%b%b:[0-9]{8,}|%b%b" % (CHUNK_PREFIX.encode(), _NAME, WORK_PREFIX.encode(), _NAME))
 _JOURNAL_PART = re.compile(rb"journal:(?:([^:]+):[0-9a-f]{15}[0-9a-frx]|:([^:~][^:]*))")
-_RUN_PART = re.compile(rb"%b(queue:[^:]+:~state:[0-9a-f]{24}):[0-9a-f]{18}" % RUN_PREFIX.encode())
+_RUN_PART = re.compile(re.escape(RUN_PREFIX.encode()) + rb"(queue:[^:]+:~state:[0-9a-f]{24}):[0-9a-f]{18}")
 _PLACE = re.compile(rb"large:(?:piece|work):[0-9a-f]{32}:")
 
 

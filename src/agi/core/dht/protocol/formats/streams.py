@@ -1,7 +1,7 @@
 """The stored format of an event stream: a chunked list (protocol/formats/chunked_list.py) that grows at its end.
 
     stream:NAME                  the head record: MARK, then a `StreamHead`
-    stream-part:NAME:ID-CHECK    a chunk of events, or an index chunk. NAME has its `%` and `:` percent-encoded
+    stream+part:NAME:ID-CHECK    a chunk of events, or an index chunk. NAME has its `%` and `:` percent-encoded
 
 A chunk's id is its level in one byte, eight random bytes, and the size of all events below it. CHECK is the id's
 CRC-32, so the key alone distinguishes a chunk from an application's key with the same prefix.
@@ -22,7 +22,8 @@ from agi.core.dht.protocol.formats.chunked_list import MEMBERS, Segment
 
 MARK = b"\0agi.dht.stream\1\0"
 HEAD_PREFIX = "stream:"
-CHUNK_PREFIX = "stream-part:"
+CHUNK_PREFIX = "stream+part:"
+"""It has no usual separator, so that a role or a scan for an application's `stream-` does not cover it."""
 OFFSETS_PER_MS = 1024
 """A stream's offsets start at its creation time multiplied by this, which stays below 2^53 until the year 2248."""
 LOADED = "loaded"
@@ -30,7 +31,7 @@ LOADED = "loaded"
 RANDOM_BYTES = 8
 SIZE_START = 1 + RANDOM_BYTES
 
-_CHUNK_KEY = re.compile(rb"stream-part:([^:]+):((?:[0-9a-f]{2}){10,17})-([0-9a-f]{8})")
+_CHUNK_KEY = re.compile(rb"stream\+part:([^:]+):((?:[0-9a-f]{2}){10,17})-([0-9a-f]{8})")
 
 
 class StoredEvent(msgspec.Struct, array_like=True, gc=False):
