@@ -71,6 +71,8 @@ BENCHMARKS = {
     "queues": Benchmark("bench.queues", "--seconds 2", "--workers 1 --seconds 0.2", ("queues",), 300),
     "farm": Benchmark("bench.farm", "", "--in-flight 4 --jobs 20 --rounds 1", ("farm",), 900),
     "jobs": Benchmark("bench.jobs", "--seconds 4", "--callers 1 --batches 20 --nodes 1 --seconds 1", ("jobs",), 600),
+    "runs": Benchmark("bench.runs --servers dist/servers/bin", "", "--runs 8 --nodes 1 --rounds 1", ("runs",), 900),
+    "streams": Benchmark("bench.streams", "", "--scale 1 --rounds 1", ("streams",), 600),
     "members": Benchmark("bench.members", "--sizes 10,100,1000", "--sizes 5,10", ("members",), 400),
     "growth": Benchmark(
         "bench.growth --quick --rounds 1 --dimensions keys,keys-in-use,memory,nodes,nodes-scaled"
