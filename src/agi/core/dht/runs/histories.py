@@ -20,8 +20,8 @@ HISTORY_BYTES_MAX = 64 * 1024 * 1024
 QUESTIONS_MAX = 32
 INLINE_BYTES = 512
 FOLD = 32
-"""This many chunk ids move to an index chunk, whose id then comes first. Together, these three keep a record small
-enough for a watch's report, and for a full store."""
+"""This many chunk ids move to an index chunk, whose id then comes first. With QUESTIONS_MAX and INLINE_BYTES, this
+keeps a record small enough for a watch's report, and for a full store."""
 CHUNK_BYTES = 1024 * 1024
 DATA, INDEX = b"\0", b"\1"
 """The first byte of a chunk's id."""
@@ -41,13 +41,14 @@ class Outcome(NamedTuple):
 
 
 class Call(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=0):
-    """The state of one call. The last entry of a name counts.
+    """The state of one call. If a name has several entries, the last one counts.
 
     Attributes:
-        outcomes: one for each child, or else one. None stands for one that is unknown, or was a failure to try again.
-        digest: that of the children's bodies, or of the question's payload.
-        ids: those of the children, or that of the question.
-        queue: that of the children.
+        outcomes: one for each child of a `gather`, and otherwise a single one. None stands for an unknown outcome, or
+            for a failure that is to be retried.
+        digest: the digest of the children's bodies, or of the question's payload.
+        ids: the children's ids, or the question's id.
+        queue: the children's queue.
     """
 
     name: str

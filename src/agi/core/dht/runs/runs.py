@@ -68,7 +68,7 @@ class Runs:
         return cls(records.store, records.keys)
 
     def chunk_values(self, record: JobRecord, chunks: Mapping[bytes, bytes]) -> dict[str, bytes]:
-        """Returns some chunks of a job by their keys, given them by their ids."""
+        """Converts a job's chunks from a mapping by id to a mapping by key."""
         record_key = self._keys.record(record.job_id)
         return {chunk_key(record_key, chunk): value for chunk, value in chunks.items()}
 
@@ -128,8 +128,8 @@ class Runs:
 
     @asynccontextmanager
     async def freeing_histories(self) -> AsyncIterator[None]:
-        """Frees the histories of the runs that are done or gone after the block, which takes the nodes hours. The
-        chunks are listed before the records are read, so none belongs to a later run with the same id."""
+        """After the block, frees the histories of the runs that are done or gone. The nodes would take hours to do so.
+        The chunks are listed before the records are read, so none belongs to a later run with the same id."""
         try:
             listed = await self._store.list_keys(chunk_prefix(self._keys))
         except AccessDenied:  # The role may not list them, or the node is older.
@@ -144,7 +144,7 @@ class Runs:
     # --- questions
 
     async def questions(self, record: JobRecord) -> list[StoredQuestion]:
-        """Returns those of a job that can be answered."""
+        """Returns a job's questions that can still be answered."""
         if record.history is None or not record.is_pending:
             return []
         asked = record.history.answerable(self._store.wall_ms())

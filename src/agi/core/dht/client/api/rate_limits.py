@@ -1,7 +1,7 @@
 """Rate limits that all processes share (U1 to U6 in design/protocol.md).
 
 A reservation is one operation on the limit's register (protocol/registers/rate_limits.py), whose result is the time to
-sleep. A client reserves only a little ahead, and its further callers wait in a `_Line`.
+sleep. A client reserves only a short time ahead, and its other callers wait in a queue (`_Line`).
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ _log = logging.getLogger(__name__)
 
 AHEAD_S = 1.0
 """A reservation is distant until this long before it is due. A client makes no further one while its distant
-reservations are worth this much time (U5)."""
+reservations add up to this many seconds of the rate (U5)."""
 WAIT_S_MAX = WAIT_US_MAX / US_PER_S
 USED_ONCE = "a reservation can be used only once: call reserve() again"
 
@@ -250,8 +250,8 @@ class RateLimit(Unsendable):
         deadline = now() + timeout_s
         line = self._lines.of(self.name)
         cost_us = 0
-        # A caller that cannot get a distant reservation needs no place in the line. Nor does one whose time runs out
-        # there, and only the register knows whether the limit has room for it, or how long it would have to wait.
+        # A caller skips the line if it cannot get a distant reservation, or would time out in the line. Only the
+        # register knows whether the limit has room for such a caller, or how long it would have to wait.
         if timeout_s > AHEAD_S and deadline >= line.last_due_at:
             with contextlib.suppress(TimeoutError):
                 cost_us = await line.enter(round(amount / self.per_second * US_PER_S), timeout_s)

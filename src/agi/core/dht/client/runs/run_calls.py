@@ -1,6 +1,7 @@
 """The application's side of `step`, `gather` and `ask`: their arguments, codecs and the step's function.
 
-Both clients share these coroutines. Those of a blocking job run in its thread, where they never suspend.
+The asyncio and blocking clients share these coroutines. A blocking job runs them in its own thread, where they never
+suspend.
 """
 
 from __future__ import annotations

@@ -17,11 +17,11 @@ class RunFailures:
     def __init__(self) -> None:
         self.raised: dict[BaseException, Call] = {}
         self._stored: set[str] = set()
-        """The names of those whose failures may be in the history."""
+        """The names of the calls whose failures may be in the history."""
         self._acted_on: set[str] = set()
-        """Those that a step or a wait has followed."""
+        """The failed calls after which the function has begun a step or a wait."""
         self._handled: set[str] = set()
-        """Those that the function was handling when it began its last step."""
+        """The failures that the function was handling when it began its last step."""
         self._beside: list[Call] = []
         """The failures that only the steps of that handler have followed."""
 

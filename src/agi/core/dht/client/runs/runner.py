@@ -3,7 +3,8 @@
 A wait never returns in the attempt that begins it. Once no step is running, the function is cancelled, and then one
 transaction stores the waits, submits their children and blocks the job.
 
-It runs in the client's event loop, and sees only encoded values. client/runs/run_calls.py has the other side.
+It runs in the client's event loop, and sees only encoded values. The application's side is in
+client/runs/run_calls.py.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ from agi.core.dht.runs import histories, runs
 from agi.core.dht.runs.histories import DATA, Answer, Call, CallKind, Outcome, Prompt
 
 SETTLE_S = 0.002
-"""How long a wait leaves the function's other tasks to begin their own calls."""
+"""How long a wait gives the function's other tasks to begin their own calls."""
 NAME_CHARACTERS_MAX = 100
 TIMED_OUT = Outcome("msgpack", histories.encode(None))
 
@@ -77,7 +78,7 @@ class Runner:
         self._made: set[str] = set()
         """The names of the calls in this attempt."""
         self._unsaved: dict[str, Call] = {}
-        """Those that a later write stores. Until then, nothing stored depends on them."""
+        """The calls that a later write will store. Until then, nothing stored depends on them."""
         self._failures = RunFailures()
         self._lock = asyncio.Lock()
         self._callers: dict[str, asyncio.Task[Any] | None] = {}
@@ -244,8 +245,8 @@ class Runner:
             self._settle()
 
     async def abort(self, error: Exception) -> NoReturn:
-        """Stops the function after an error of a call itself. If it caught that, it would go on in a way that the
-        history does not show."""
+        """Stops the function after an error in `step`, `gather` or `ask` itself. If the function could catch that
+        error, it would continue in a way that the history does not record."""
         if not self._delivery.abandoned:
             self._error = error
             self._stop()
@@ -273,7 +274,7 @@ class Runner:
                     self._unsaved.pop(call.name, None)
 
     async def _add(self, entries: Sequence[Call | Answer], is_wanted: Callable[[JobRecord], bool] = bool) -> bool:
-        """Returns whether the record has wanted the entries. Raises JobLost."""
+        """Adds entries if `is_wanted` accepts the record, and returns whether it did. Raises JobLost."""
         is_added, record = await self._runs.extend(
             self._attempt.latest, entries, lambda each: self._owns(each) and is_wanted(each), self._history
         )
@@ -299,7 +300,7 @@ class Runner:
 
         Args:
             final: the error with which the job is about to fail. The same write then fails it, because a crash between
-                two would make it start again by itself.
+                two writes would restart the job automatically.
         """
         async with self._lock:
             stored = [call.without_failures() for call in self._failures.stored_with(error)]

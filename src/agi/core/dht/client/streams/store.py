@@ -60,7 +60,7 @@ from agi.core.dht.protocol.registers.streams import (
 CHUNK_BYTES = 256 * 1024
 """The most that a chunk holds, unless it is a single event."""
 DELETE_DELAY_S = 1.0
-"""Dropped chunks stay this long, or no reader could get ahead of a busy stream's oldest event."""
+"""Dropped chunks are kept this long. Otherwise no reader could get ahead of a busy stream's oldest event."""
 CHUNK_LEASE_S = 3600.0
 """A command may reference a new chunk for this long. Later the nodes may have collected it as an orphan (E9)."""
 

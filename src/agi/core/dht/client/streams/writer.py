@@ -29,12 +29,12 @@ from agi.core.dht.runtime.tasks import cancel_all
 BUFFER_BYTES = 1024 * 1024
 """`write` waits while a writer has this much unsent."""
 LINGER_S = 0.05
-"""A writer starts a batch at most this often, unless its buffer is full. After a pause, an event leaves at once."""
+"""A writer starts a batch at most this often, unless its buffer is full. An idle writer sends immediately."""
 OUTAGE_S = 60.0
 """How long a writer retries a batch by default."""
 HANDED_MAX = 64
 HANDED_EVENT_BYTES_MAX = 4096
-"""How many events, and how large, a blocking caller may leave for the event loop without waiting for it."""
+"""The number and size of the events that a blocking caller may hand to the event loop without waiting for it."""
 
 
 class StreamWriter(Unsendable, Generic[Value]):
@@ -107,7 +107,7 @@ class StreamWriter(Unsendable, Generic[Value]):
                 while self._stored < self._written:  # Other tasks may still be writing.
                     await self.flush()
             elif not issubclass(kind, asyncio.CancelledError | KeyboardInterrupt):
-                # Readers may want what led to the error, which another one must not hide.
+                # Readers may want the events that led to the error. A failed flush must not hide that error.
                 with contextlib.suppress(DHTError, TimeoutError):
                     async with asyncio.timeout(self._store.core.timeout_s):
                         await self.flush()
@@ -203,7 +203,7 @@ class StreamWriter(Unsendable, Generic[Value]):
         self._send_soon()
 
     async def _append(self, events: list[bytes]) -> None:
-        """Appends one batch, and repeats it until it is known to be stored."""
+        """Appends one batch, and retries until it is known to be stored."""
         store = self._store
         batch: Batch | None = None
 

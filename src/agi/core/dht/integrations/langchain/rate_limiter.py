@@ -19,8 +19,9 @@ class DHTRateLimiter(Integration, BaseRateLimiter):
         limiter = DHTRateLimiter.connect("localhost:7000", name="gpt-5", per_minute=500)
         model = init_chat_model("openai:gpt-5", rate_limiter=limiter)
 
-    It is the limit that `client.rate_limit(prefix + name)` returns, which can also pause it. LangChain does not tell a
-    limiter the size of a call, so each counts as 1. A call waits out a brief outage, and then raises DHTError.
+    It uses the same limit as `client.rate_limit(prefix + name)`, through which you can pause it. LangChain does not
+    tell a limiter the size of a call, so each counts as 1. A call waits out a brief outage, and raises DHTError if the
+    outage lasts longer.
 
     Args:
         client: a connected client, or None to use AGI_DHT_CONNECT (docs/integrations.md).

@@ -1,7 +1,7 @@
 """A rate limit: a token bucket in one register, whose coordinator tells each reservation how long to wait (U1 to U4).
 
-The bucket stores amounts, and each command brings its own rate and burst, so a changed limit needs no migration. Times
-are in microseconds on the coordinator's clock.
+The bucket stores amounts, and each command carries its own rate and burst, so a changed limit needs no migration.
+Times are in microseconds on the coordinator's clock.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ _Time: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=1 << 56)]
 
 
 class Bucket(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """The stored state of a limit. An absent key is a whole budget.
+    """The stored state of a limit. An absent key stands for a full bucket.
 
     Attributes:
         used: how much of the burst is spent at the time `at_us`.
