@@ -227,7 +227,7 @@ def test_a_cancelled_blocking_run_stores_no_further_step_and_resumes(client, ser
 @pytest.mark.parametrize(
     ("mistake", "text"),
     [
-        (lambda client, job: [job.step("x", int), job.step("x", int)], "already made a call"),
+        (lambda client, job: [job.step("x", int), job.step("x", int)], "already has a call"),
         (lambda client, job: job.step("x", object), "cannot be stored"),
         (lambda client, job: job.step("x", asyncio.sleep, 0), "takes a plain function"),
         (lambda client, job: job.step("x", job.ask, "y"), "inside a step"),

@@ -383,7 +383,7 @@ async def test_a_result_that_follows_from_another_answer_counts_as_changed(agent
 @pytest.mark.parametrize(
     ("mistake", "text"),
     [
-        ("twice", "already made a call"),
+        ("twice", "already has a call"),
         ("name", "1 to 100 characters"),
         ("called", "takes a function"),
         ("payload", "other inputs"),

@@ -23,7 +23,7 @@ class Break(NamedTuple):
 
 BREAKS: tuple[Break, ...] = (
     Break("Nodes, clients and workers of 0.17.0 are no longer supported beside this version"),
-    Break("A finished job with a key has also changed if an input has got another outcome"),
+    Break("A finished job with a key has also changed if an input now has a different outcome"),
     Break('Under `if_changed="rerun"`, a finished job is blocked while an expired input is computed again'),
     Break("`agi-dht queue --wait` exits with 26 while a job has failed because of a dependency"),
     Break("`agi-dht queue` prints a job's key as the last column on a terminal too"),

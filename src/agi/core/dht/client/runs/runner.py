@@ -200,7 +200,7 @@ class Runner:
         if not isinstance(name, str) or not 0 < len(name) <= NAME_CHARACTERS_MAX:
             raise InvalidRequest(f"a call's name must have 1 to {NAME_CHARACTERS_MAX} characters; got {name!r:.40}")
         if name in self._made:
-            raise InvalidRequest(f"this run has already made a call named {name!r}: in a loop, add the turn's number")
+            raise InvalidRequest(f"this run already has a call named {name!r}: in a loop, add the iteration number")
         if is_inside():
             raise InvalidRequest(f"the call {name!r} must not be inside a transaction: put the transaction in a step")
         self._made.add(name)
