@@ -20,7 +20,7 @@ def as_sent_by_older_version(hello):
     return msgspec.convert(fields[: Hello.__struct_fields__.index("revision")], Hello)
 
 
-@pytest.mark.parametrize(("kind", "step"), [("node", "to 0.17.0 and then to 0.18.0 first"), ("client", "upgrade it")])
+@pytest.mark.parametrize(("kind", "step"), [("node", "upgrade .* then to 0.18.0 first"), ("client", "upgrade it")])
 async def test_a_node_refuses_an_older_peer(kind, step):
     async with Cluster(1) as cluster:
         with pytest.raises(OlderNode, match=f"{kind} a is older than version 0.17.0: {step}"):
