@@ -41,6 +41,8 @@ LINEAR = 1
 ORDERS = ("constant", "linear", "quadratic")
 REPEATS = 3
 PAUSE_S = 0.02
+GAP_S = 0.5
+"""Separates the repeats of a call that scans, so that one periodic scan of a node does not fall into all of them."""
 IDLE_S = 5.0
 BACKGROUND = ("Ping", "Pong", "Tree", "Probe", "Gossip", "Hello", "Topology", "State")
 """The prefixes of the names of the messages that no call causes."""
@@ -342,7 +344,7 @@ LINEAR_CALLS: dict[str, Call] = {
     "Queue.take, of a delayed job": _in_turn(lambda o: o.queue.add(b"job", delay=PAUSE_S), _finish),
     "Job.postpone": _postpone,
     "Job.dependencies JobHandle.waits_for, of a job that has waited": _join,
-    "Job.gather Job.ask JobHandle.answer": lambda o: _run(o, waits=True),
+    "Job.gather Job.ask JobHandle.answer, in a new queue": lambda o: _run(o, waits=True),
     "Queue.questions": lambda o: _drain(o.queue.questions()),
     "queues": lambda o: o.client.queues("no such queue"),
     "Queue.work, until idle": lambda o: _work(o, idle=0),
@@ -445,10 +447,14 @@ async def make_calls(client: DHTClient, calls: dict[str, Call], meter: Meter) ->
     items = await client.collection("items/")
     for name, call in calls.items():
         objects = Objects(client, items, client.queue(name, tries=1))
-        for _ in range(REPEATS):
+        for number in range(REPEATS):
+            if name.endswith("in a new queue"):
+                objects = objects._replace(queue=client.queue(f"{name} {number}", tries=1))
             with meter.row(name):
                 await call(objects)
                 await asyncio.sleep(PAUSE_S)
+            if name in LINEAR_CALLS:
+                await asyncio.sleep(GAP_S)
         for worker in list(manager_of(client).workers.values()):  # Its periodic work would count for later rows.
             await worker.close()
 
