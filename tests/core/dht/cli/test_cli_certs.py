@@ -210,7 +210,11 @@ def test_access_skips_a_node_that_is_not_ready(run_cli: Any, cluster: Any, helpe
         waiting, down, _ = forming.cluster.addresses
         helpers.until(lambda: revoke(waiting).code == 13)
         assert revoke(waiting, down).code == 13
-        assert revoke(waiting, cluster.connect) == revoke(cluster.connect)
+        done = revoke(waiting, cluster.connect)
+        alone = revoke(cluster.connect)
+        assert (done.code, done.err) == (alone.code, alone.err)
+        digits = b"0123456789"  # Those of the time, which may differ between the calls.
+        assert done.out.translate(None, digits) == alone.out.translate(None, digits)
 
 
 def test_both_cas_are_shown_during_a_rotation(run_cli: Any, tmp_path: Path) -> None:
